@@ -269,13 +269,16 @@ mod tests {
 
     #[test]
     fn exit_codes_follow_the_table() {
-        assert_eq!(refused(errors::value_too_large(2, 1)).exit(), Exit::Refused);
         assert_eq!(
-            refused(errors::no_space("n1", 1, 2, "free space")).exit(),
+            refused(errors::value_too_large(2, 1).into()).exit(),
+            Exit::Refused
+        );
+        assert_eq!(
+            refused(errors::no_space("n1", 1, 2, "free space").into()).exit(),
             Exit::NoSpace
         );
         assert_eq!(
-            refused(errors::data_corrupt("n1", "f", 1, "crc")).exit(),
+            refused(errors::data_corrupt("n1", "f", 1, "crc").into()).exit(),
             Exit::Corruption
         );
         let unknown = ClientError::OutcomeUnknown {

@@ -189,7 +189,7 @@ pub fn field_len(len: usize) -> usize {
 }
 
 /// Checks the number of submessages in a request. Errors: INVALID_REQUEST above [`SUBMESSAGES_MAX`].
-pub fn check_submessages(count: usize) -> Result<(), Status> {
+pub fn check_submessages(count: usize) -> Result<(), errors::CallError> {
     if count > SUBMESSAGES_MAX {
         let text = format!("has more than {SUBMESSAGES_MAX} submessages; split the transaction");
         return Err(errors::invalid_request("message", &text));

@@ -127,7 +127,7 @@ fn unavailable_hashes_are_inconclusive() {
     // One member has always applied more than the requested index.
     let nodes = equal_members(3);
     let gone = errors::invalid_state("n2", "is past it", None);
-    nodes[1].fail_with(gone);
+    nodes[1].fail_with(gone.into());
     let output = nodes[0].run(&["check", "replicas"]);
     assert_eq!(output.code, Some(10), "{output:?}");
     assert_eq!(results(&output.words()), ["equal", "unavailable", "equal"]);
@@ -138,7 +138,7 @@ fn unavailable_hashes_are_inconclusive() {
 
     // Corruption is not retried.
     let corruption = errors::data_corrupt("n2", "log/7", 4096, "CRC differs");
-    nodes[1].fail_with(corruption);
+    nodes[1].fail_with(corruption.into());
     let output = nodes[0].run(&["check", "replicas"]);
     assert_eq!(output.code, Some(8), "{output:?}");
     assert_eq!(results(&output.words()), ["equal", "corrupt", "equal"]);

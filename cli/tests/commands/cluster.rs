@@ -333,7 +333,7 @@ fn health_of_one_member() {
         id: 1,
         endpoint: nodes[0].endpoint.clone(),
     };
-    nodes[1].fail_with(nezha_api::errors::not_leader("n2", 3, Some(leader)));
+    nodes[1].fail_with(nezha_api::errors::not_leader("n2", 3, Some(leader)).into());
     let health = nodes[1].run(&["health"]);
     assert_eq!(health.code, Some(6), "{health:?}");
     assert!(

@@ -42,7 +42,7 @@ fn exit_codes_of_errors() {
         (errors::stopping("n1"), "2s", 3, "is shutting down"),
     ];
     for (status, timeout, code, text) in cases {
-        server.fail_with(status);
+        server.fail_with(status.into());
         let output = server.run(&["--timeout", timeout, "put", "k", "v"]);
         output.is(code, "");
         assert!(output.stderr.contains(text), "{output:?}");

@@ -1,8 +1,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
-use tonic_types::StatusExt;
+use tonic_types::{ErrorDetails, FieldViolation, StatusExt};
 
 use super::{DOMAIN, LEADER_ENDPOINT_TRAILER, RESUME_KEY_TRAILER, Reason, field, is_connect_error};
 
@@ -15,8 +16,13 @@ pub struct LeaderHint {
     pub endpoint: String,
 }
 
-/// An error of the API, decoded from a [`Status`]. Errors of proxies and other servers have `reason: None`.
-#[derive(Clone, Debug)]
+/// The error of a call within the server. It becomes a [`Status`] when it leaves the server.
+#[doc(hidden)]
+pub type CallError = Box<ApiError>;
+
+/// An error of the API: the content of a [`Status`]. Errors of proxies and other servers have `reason: None`.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{message}")]
 pub struct ApiError {
     /// gRPC code.
     pub code: Code,
@@ -42,6 +48,8 @@ pub struct ApiError {
     pub lag: Option<u64>,
     /// Last key that an expired scan returned.
     pub resume_key: Option<Bytes>,
+    /// The details that have no field above.
+    pub(super) details: Box<ErrorDetails>,
 }
 
 impl ApiError {
@@ -85,7 +93,62 @@ impl ApiError {
                 .metadata()
                 .get_bin(RESUME_KEY_TRAILER)
                 .and_then(|value| value.to_bytes().ok()),
+            details: Box::new(details),
         }
+    }
+}
+
+impl From<Status> for CallError {
+    fn from(status: Status) -> Self {
+        Box::new(ApiError::from_status(&status))
+    }
+}
+
+impl From<CallError> for Status {
+    fn from(error: CallError) -> Self {
+        let Some(reason) = error.reason else {
+            return Status::new(error.code, error.message);
+        };
+        let (mut details, mut trailers) = (*error.details, MetadataMap::new());
+        let mut metadata = details
+            .error_info()
+            .map(|info| info.metadata.clone())
+            .unwrap_or_default();
+        let (leader_id, leader_endpoint) = error.leader.map(|leader| (leader.id, leader.endpoint)).unzip();
+        if let Some(endpoint) = leader_endpoint
+            .as_ref()
+            .and_then(|endpoint| endpoint.parse().ok())
+        {
+            trailers.insert(LEADER_ENDPOINT_TRAILER, endpoint);
+        }
+        if let Some(key) = &error.resume_key {
+            trailers.insert_bin(RESUME_KEY_TRAILER, MetadataValue::from_bytes(key));
+        }
+        for (name, value) in [
+            (field::NODE, Some(error.node).filter(|node| !node.is_empty())),
+            (field::CAUSE, error.cause),
+            (
+                field::PROPOSED,
+                error.proposed.map(|proposed| proposed.to_string()),
+            ),
+            (field::LEADER_ID, leader_id.map(|id| id.to_string())),
+            (field::LEADER_ENDPOINT, leader_endpoint),
+            (field::LIMIT, error.limit.map(|limit| limit.to_string())),
+            (field::LAG, error.lag.map(|lag| lag.to_string())),
+        ] {
+            metadata.extend(value.map(|value| (name.to_owned(), value)));
+        }
+        details.set_error_info(reason.as_str(), DOMAIN, metadata);
+        if error.retry_after.is_some() {
+            details.set_retry_info(error.retry_after);
+        }
+        if !error.violations.is_empty() {
+            let violations = error.violations.into_iter();
+            details.set_bad_request(Vec::from_iter(
+                violations.map(|(name, text)| FieldViolation::new(name, text)),
+            ));
+        }
+        Status::with_error_details_and_metadata(error.code, error.message, details, trailers)
     }
 }
 
@@ -100,7 +163,7 @@ mod tests {
     use super::super::*;
     use super::*;
 
-    fn every_error() -> Vec<(Status, Reason)> {
+    fn every_error() -> Vec<(CallError, Reason)> {
         let refusals = [
             Reason::CorruptCluster,
             Reason::Importing,
@@ -172,7 +235,8 @@ mod tests {
     fn every_reason_round_trips() {
         let errors = every_error();
         assert_eq!(errors.len(), Reason::all().count());
-        for (status, reason) in errors {
+        for (error, reason) in errors {
+            let status = Status::from(error);
             let mut response = tonic::codegen::http::Response::new(());
             status.add_header(response.headers_mut()).unwrap();
             let back = Status::from_header_map(response.headers()).unwrap();
@@ -197,7 +261,7 @@ mod tests {
             id: 2,
             endpoint: "10.0.0.2:7379".into(),
         };
-        let status = not_leader("n1", 7, Some(hint.clone()));
+        let status = Status::from(not_leader("n1", 7, Some(hint.clone())));
         assert_eq!(ApiError::from_status(&status).leader, Some(hint));
         let trailer = status.metadata().get(LEADER_ENDPOINT_TRAILER).unwrap();
         assert_eq!(trailer, "10.0.0.2:7379");
@@ -206,21 +270,21 @@ mod tests {
 
     #[test]
     fn limits_lag_and_resume_key_are_read_back() {
-        let error = ApiError::from_status(&key_too_large(9000, 8192));
+        let error = ApiError::from_status(&key_too_large(9000, 8192).into());
         assert_eq!(error.limit, Some(8192));
         assert_eq!(error.violations[0].0, "key");
         assert_eq!(
-            ApiError::from_status(&invalid_state("n4", "lags", Some(12))).lag,
+            ApiError::from_status(&invalid_state("n4", "lags", Some(12)).into()).lag,
             Some(12)
         );
-        let expired = ApiError::from_status(&scan_expired("n1", &Bytes::from_static(b"k\xff")));
+        let expired = ApiError::from_status(&scan_expired("n1", &Bytes::from_static(b"k\xff")).into());
         assert_eq!(expired.resume_key.unwrap().as_ref(), b"k\xff");
     }
 
     #[test]
     fn only_stated_errors_are_not_proposed() {
-        assert!(is_safe_to_retry(&not_leader("n1", 7, None)));
-        assert!(!is_safe_to_retry(&outcome_unknown("n1", "x")));
+        assert!(is_safe_to_retry(&not_leader("n1", 7, None).into()));
+        assert!(!is_safe_to_retry(&outcome_unknown("n1", "x").into()));
         assert!(!is_safe_to_retry(&Status::unavailable("connection reset")));
         assert!(!is_safe_to_retry(&Status::cancelled("Timeout expired")));
     }

@@ -12,7 +12,7 @@ mod build;
 mod reason;
 mod transport;
 
-pub use api_error::{ApiError, LeaderHint, is_safe_to_retry};
+pub use api_error::{ApiError, CallError, LeaderHint, is_safe_to_retry};
 #[doc(hidden)]
 pub use build::*;
 pub use reason::Reason;

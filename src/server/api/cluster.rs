@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use nezha_api::peer::{JoinRequest, JoinResponse};
 use nezha_api::v1::{
     LeaderTransferRequest, LeaderTransferResponse, Member, MemberAddRequest, MemberAddResponse,
     MemberListRequest, MemberListResponse, MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest,
     MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse, ResponseHeader,
 };
-use tonic::Status;
+use nezha_raft::{MemberAddrs, MemberInfo, NodeId, RaftHandle, RaftStatus};
 
 use crate::gate::call_context::CallContext;
 use crate::membership::changes::{MemberChanges, check_node};
@@ -17,8 +17,6 @@ use crate::memory::{Admitted, Reply};
 use crate::node_state::NodeState;
 use crate::tasks::Tasks;
 use crate::tasks::auto_membership::AutoMembership;
-use nezha_raft::RaftHandle;
-use nezha_raft::{MemberAddrs, MemberInfo, NodeId, RaftStatus};
 
 /// Implements `ClusterService`, used by `kvctl member` and `kvctl leader`, and `JoinService`.
 pub struct ClusterHandler {
@@ -43,7 +41,7 @@ pub fn to_proto(member: &MemberInfo, leader: Option<NodeId>) -> Member {
 }
 
 /// Finds a member by id, or by name if the id is 0.
-fn find<'m>(members: &'m [MemberInfo], id: u64, name: &str) -> Result<&'m MemberInfo, Status> {
+fn find<'m>(members: &'m [MemberInfo], id: u64, name: &str) -> Result<&'m MemberInfo, CallError> {
     if id == 0 && name.is_empty() {
         return Err(errors::invalid_request("name", "neither id nor name is set"));
     }
@@ -58,7 +56,7 @@ fn find<'m>(members: &'m [MemberInfo], id: u64, name: &str) -> Result<&'m Member
 }
 
 /// Checks that at least one voter remains.
-pub(super) fn check_remove(members: &[MemberInfo], member: &MemberInfo) -> Result<(), Status> {
+pub(super) fn check_remove(members: &[MemberInfo], member: &MemberInfo) -> Result<(), CallError> {
     let others = members.iter().filter(|m| m.voter && m.id != member.id).count();
     if member.voter && others == 0 {
         let text = "it is the only voter; promote another member first";
@@ -227,18 +225,18 @@ mod tests {
     use nezha_api::errors::Reason;
 
     use super::*;
-    use crate::membership::changes::tests::{member, reason};
+    use crate::membership::changes::tests::member;
 
     #[test]
     fn an_unknown_member_is_rejected_with_the_known_names() {
         let members = [member(1, true), member(2, true)];
         assert_eq!(find(&members, 2, "").unwrap().node.name, "n2");
         assert_eq!(find(&members, 0, "n1").unwrap().id, 1);
-        let status = find(&members, 0, "n9").unwrap_err();
-        assert_eq!(reason(&status), Some(Reason::MemberNotFound));
-        assert!(status.message().contains("n1, n2"), "{}", status.message());
+        let error = find(&members, 0, "n9").unwrap_err();
+        assert_eq!(error.reason, Some(Reason::MemberNotFound));
+        assert!(error.message.contains("n1, n2"), "{}", error.message);
         assert_eq!(
-            reason(&find(&members, 0, "").unwrap_err()),
+            find(&members, 0, "").unwrap_err().reason,
             Some(Reason::InvalidRequest)
         );
     }
@@ -246,8 +244,8 @@ mod tests {
     #[test]
     fn the_last_voter_stays() {
         let members = [member(1, true), member(2, false)];
-        let status = check_remove(&members, &members[0]).unwrap_err();
-        assert_eq!(reason(&status), Some(Reason::InvalidState));
+        let error = check_remove(&members, &members[0]).unwrap_err();
+        assert_eq!(error.reason, Some(Reason::InvalidState));
         assert!(check_remove(&members, &members[1]).is_ok());
     }
 }

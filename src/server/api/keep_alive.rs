@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
+use nezha_api::errors::CallError;
 use nezha_api::etcd::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 use nezha_api::peer::{RenewRequest, RenewResponse};
 use nezha_store::txn::AuthError;
@@ -16,7 +17,7 @@ use crate::api::lease::TTL_DENIED;
 use crate::api::{Services, etcd};
 use crate::gate::call_context::CallContext;
 use crate::gate::methods::{KEEP_ALIVE_STREAM, RENEW};
-use crate::gate::refusal::auth_status;
+use crate::gate::refusal::auth_error;
 use crate::memory::{Purpose, StreamReply};
 use crate::platform::isolate;
 use crate::tasks::lease_expiry::RENEWALS_MAX;
@@ -45,12 +46,12 @@ pub async fn serve(
         let result = tokio::select! {
             biased;
             () = responses.closed() => return,
-            status = services.node.interrupted(call.requires_leader) => Err(status),
-            status = authorization.revoked() => Err(status),
+            error = services.node.interrupted(call.requires_leader) => Err(error),
+            error = authorization.revoked() => Err(error),
             result = renew_all(&services, requests, &call, &responses) => authorization.finish(result),
         };
-        if let Err(status) = result {
-            let _ = responses.send(Err(etcd::convert(status))).await;
+        if let Err(error) = result {
+            let _ = responses.send(Err(etcd::convert(error))).await;
         }
     }));
     let batches = ReceiverStream::new(receiver).map_ok(|batch| stream::iter(batch).map(Ok));
@@ -64,7 +65,7 @@ async fn renew_all(
     requests: Streaming<LeaseKeepAliveRequest>,
     stream: &CallContext,
     responses: &mpsc::Sender<Result<Batch, Status>>,
-) -> Result<(), Status> {
+) -> Result<(), CallError> {
     let mut batches = requests
         .map_ok(|request| request.id)
         .try_ready_chunks(RENEWALS_MAX);
@@ -83,7 +84,7 @@ async fn renew_all(
         let renewed = ids.into_iter().zip(ttls).filter(|(_, ttl)| *ttl != TTL_DENIED);
         let _ = responses.send(Ok(renewed.map(response).collect())).await;
         if is_denied {
-            return Err(auth_status(AuthError::PermissionDenied));
+            return Err(auth_error(AuthError::PermissionDenied));
         }
     }
     Ok(())

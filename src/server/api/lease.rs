@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
@@ -12,24 +12,22 @@ use nezha_api::etcd::{
 use nezha_api::log::request::Request as LogRequest;
 use nezha_api::log::{LeaseGrant, LeaseRevoke};
 use nezha_api::peer::{RenewRequest, RenewResponse};
+use nezha_store::index::{IndexError, IndexView};
+use nezha_store::system::SystemBatch;
+use nezha_store::system::auth::{Action, Caller, Need};
+use nezha_store::txn::{AuthError, CommandResult, Refusal};
+use nezha_store::{Store, command};
 use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
-use tonic::Status;
 
 use super::keyed_mutex::KeyedMutex;
 use super::kv::KvHandler;
 use super::lease_quota::LeaseQuota;
 use crate::gate::call_context::CallContext;
-use crate::gate::refusal::{auth_status, refusal_status};
+use crate::gate::refusal::{auth_error, refusal_error};
 use crate::memory::{Accountant, Admitted, Purpose, Reply};
 use crate::node_state::NodeState;
 use crate::tasks::lease_expiry::{Lessor, RENEWALS_MAX, TTL_MAX, TTL_MIN};
-use nezha_store::Store;
-use nezha_store::command;
-use nezha_store::index::{IndexError, IndexView};
-use nezha_store::system::SystemBatch;
-use nezha_store::system::auth::{Action, Caller, Need};
-use nezha_store::txn::{AuthError, CommandResult, Refusal};
 
 /// TTL in a `RenewResponse` of a lease that the caller may not renew.
 pub const TTL_DENIED: i64 = -1;
@@ -103,7 +101,7 @@ impl LeaseHandler {
     }
 
     /// Waits until this leader has loaded all leases.
-    async fn wait_loaded(&self, call: &CallContext) -> Result<(), Status> {
+    async fn wait_loaded(&self, call: &CallContext) -> Result<(), CallError> {
         match timeout_at(call.deadline, self.lessor.wait_loaded()).await {
             Ok(true) => self.node.check_not_importing(),
             _ => Err(self.node.not_leader()),
@@ -112,7 +110,7 @@ impl LeaseHandler {
 
     /// Returns for each lease whether the caller may renew it. Uses no reader thread, because the leases
     /// would expire behind long reads.
-    async fn may_renew(&self, ids: Vec<i64>, call: &CallContext) -> Result<Vec<bool>, Status> {
+    async fn may_renew(&self, ids: Vec<i64>, call: &CallContext) -> Result<Vec<bool>, CallError> {
         let (node, store, caller) = (&self.node, self.store.clone(), call.caller);
         if store.auth().is_root(caller) {
             return Ok(vec![true; ids.len()]);
@@ -150,7 +148,7 @@ impl LeaseHandler {
         &self,
         call: &CallContext,
         read: impl FnOnce(&dyn IndexView, &mut MayAccess<'_>) -> Result<T, IndexError> + Send + 'static,
-    ) -> Result<T, Status> {
+    ) -> Result<T, CallError> {
         let node = &self.node;
         self.wait_loaded(call).await?;
         let (store, caller) = (self.store.clone(), call.caller);
@@ -204,7 +202,7 @@ impl LeaseHandler {
             let revision = match self.kv.write_then(grant, call.clone(), done).await? {
                 Ok(result) => result.revision,
                 Err(Refusal::LeaseExists) if !is_chosen => continue,
-                Err(refusal) => return Err(refusal_status(refusal)),
+                Err(refusal) => return Err(refusal_error(refusal)),
             };
             return Ok(Admitted::from(LeaseGrantResponse {
                 header: Some(self.node.etcd_header(revision)),
@@ -235,7 +233,7 @@ impl LeaseHandler {
             .kv
             .write_then(revoke, call, done)
             .await?
-            .map_err(refusal_status)?;
+            .map_err(refusal_error)?;
         Ok(Admitted::from(LeaseRevokeResponse {
             header: Some(self.node.etcd_header(result.revision)),
         }))
@@ -250,7 +248,7 @@ impl LeaseHandler {
         let ids = vec![request.id];
         let RenewResponse { header, ttls } = self.renew(RenewRequest { ids }, call).await?.0;
         if ttls[0] == TTL_DENIED {
-            return Err(auth_status(AuthError::PermissionDenied));
+            return Err(auth_error(AuthError::PermissionDenied));
         }
         Ok(Admitted::from(LeaseKeepAliveResponse {
             header,
@@ -309,7 +307,7 @@ impl LeaseHandler {
             });
             (lease, keys) = read
                 .await?
-                .ok_or_else(|| auth_status(AuthError::PermissionDenied))?;
+                .ok_or_else(|| auth_error(AuthError::PermissionDenied))?;
         }
         let remaining = self.lessor.remaining(id).unwrap_or(Duration::ZERO);
         let response = LeaseTimeToLiveResponse {

@@ -5,8 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use nezha_api::errors::{self, Reason};
-use tonic::Status;
+use nezha_api::errors::{self, CallError, Reason};
 
 use crate::memory::Client;
 use crate::platform::Mutex;
@@ -83,7 +82,7 @@ impl LeaseQuota {
         user: Option<Arc<()>>,
         ttl: i64,
         count: usize,
-    ) -> Result<(LeaseOwner, PendingGrant), Status> {
+    ) -> Result<(LeaseOwner, PendingGrant), CallError> {
         let reserve = Reserve::of(self.has_few_leases(client), ttl);
         let mut counters = self.counters.lock();
         if counters.len() > 3 * count + 1024 {

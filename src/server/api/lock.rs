@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nezha_api::errors::{self, ApiError, Reason};
+use nezha_api::errors::{self, CallError, Reason};
 use nezha_api::etcd::compare::{CompareResult, CompareTarget, TargetUnion};
 use nezha_api::etcd::event::EventType;
 use nezha_api::etcd::range_request::{SortOrder, SortTarget};
@@ -23,13 +23,12 @@ use nezha_api::etcd::{
 use nezha_store::system::auth::Caller;
 use prost::Message;
 use tokio::sync::oneshot;
-use tonic::Status;
+use tonic::Code;
 use tonic::body::Body;
 
-use super::Services;
-use super::etcd;
 use super::txn::unconditional_txn;
 use super::watch::{EventMemory, read_error};
+use super::{Services, etcd};
 use crate::gate::call_context::CallContext;
 use crate::gate::key_ranges::lock_range;
 use crate::gate::methods::{LEASE_GRANT, TXN};
@@ -140,12 +139,12 @@ fn revision(header: Option<ResponseHeader>) -> i64 {
 }
 
 // The next two errors have etcd's code and texts.
-fn required(leader: Option<LeaderKey>) -> Result<LeaderKey, Status> {
-    leader.ok_or_else(|| Status::unknown("\"leader\" field must be provided"))
+fn required(leader: Option<LeaderKey>) -> Result<LeaderKey, CallError> {
+    leader.ok_or_else(|| errors::plain(Code::Unknown, "\"leader\" field must be provided"))
 }
 
-fn election_error(text: &str) -> Status {
-    Status::unknown(format!("election: {text}"))
+fn election_error(text: &str) -> CallError {
+    errors::plain(Code::Unknown, format!("election: {text}"))
 }
 
 impl LockCall {
@@ -184,8 +183,8 @@ impl LockCall {
             let _slot = slot;
             let (leader, written) = match self.enqueue(request).await {
                 Ok(enqueued) => enqueued,
-                Err(status) => {
-                    let _ = respond.send(Err(status));
+                Err(error) => {
+                    let _ = respond.send(Err(error));
                     return;
                 }
             };
@@ -193,8 +192,8 @@ impl LockCall {
             self.call.permit = None;
             let waited = tokio::select! {
                 biased;
-                () = respond.closed() => Err(Status::cancelled("the client has disconnected")),
-                status = self.services.watches.interrupted(&self.call) => Err(status),
+                () = respond.closed() => Err(errors::plain(Code::Cancelled, "the client has disconnected")),
+                error = self.services.watches.interrupted(&self.call) => Err(error),
                 owned = self.wait_for_ownership(&leader, &mut watcher) => owned,
             };
             let (leave, is_owner, leader) = (leave_queue(&leader, written), waited.is_ok(), Some(leader));
@@ -211,7 +210,7 @@ impl LockCall {
 
     /// Writes the key of a caller. An existing key keeps its position. Also returns the revision of the
     /// write.
-    async fn enqueue(&self, request: CampaignRequest) -> Result<(LeaderKey, i64), Status> {
+    async fn enqueue(&self, request: CampaignRequest) -> Result<(LeaderKey, i64), CallError> {
         let lease = match request.lease {
             0 => self.grant_lease().await?,
             lease => lease,
@@ -237,7 +236,7 @@ impl LockCall {
         Ok((leader, written))
     }
 
-    async fn grant_lease(&self) -> Result<i64, Status> {
+    async fn grant_lease(&self) -> Result<i64, CallError> {
         let request = LeaseGrantRequest {
             ttl: DEFAULT_TTL,
             id: 0,
@@ -259,7 +258,7 @@ impl LockCall {
         &self,
         own: &LeaderKey,
         watcher: &mut Watcher,
-    ) -> Result<Option<ResponseHeader>, Status> {
+    ) -> Result<Option<ResponseHeader>, CallError> {
         let own_key = RangeRequest {
             key: own.key.clone(),
             keys_only: true,
@@ -339,20 +338,20 @@ impl LockCall {
     }
 
     /// Returns a stream with the current leader, each of its later values, and its successors.
-    pub async fn observe(self, request: LeaderRequest) -> Result<Body, Status> {
+    pub async fn observe(self, request: LeaderRequest) -> Result<Body, CallError> {
         let key_bytes = NAME_COPIES * request.name.len();
         let (watcher, slot) = self.services.watches.open(&self.call, key_bytes).await?;
         let (mut writer, body) = ResponseWriter::new(self.call.account.clone());
         let owner = owner_request(&request.name);
         spawn_isolated(async move {
             let _slot = slot;
-            let status = tokio::select! {
+            let error = tokio::select! {
                 biased;
-                status = writer.closed() => status,
-                status = self.services.watches.interrupted(&self.call) => status,
-                Err(status) = self.send_leaders(owner, watcher, &mut writer) => status,
+                error = writer.closed() => error,
+                error = self.services.watches.interrupted(&self.call) => error,
+                Err(error) = self.send_leaders(owner, watcher, &mut writer) => error,
             };
-            writer.finish(etcd::convert(status)).await;
+            writer.finish(etcd::convert(error)).await;
         });
         Ok(body)
     }
@@ -362,7 +361,7 @@ impl LockCall {
         owner: RangeRequest,
         mut watcher: Watcher,
         writer: &mut ResponseWriter,
-    ) -> Result<(), Status> {
+    ) -> Result<(), CallError> {
         loop {
             let Admitted(read, permit) = self.read([owner.clone()]).await?;
             let (kv, mut last) = (first_key(&read, 0).cloned(), revision(read.header));
@@ -404,7 +403,7 @@ impl LockCall {
         writer: &mut ResponseWriter,
         kv: KeyValue,
         revision: i64,
-    ) -> Result<(), Status> {
+    ) -> Result<(), CallError> {
         let message = self.leader_response(kv, revision).encode_to_vec();
         writer.start(message.len()).await?;
         writer.write(&message).await?;
@@ -419,7 +418,7 @@ impl LockCall {
     }
 
     /// Waits for the next events of any watch; `None` if they are compacted.
-    async fn next_events(&self, watcher: &mut Watcher) -> Result<Option<Admitted<Vec<Event>>>, Status> {
+    async fn next_events(&self, watcher: &mut Watcher) -> Result<Option<Admitted<Vec<Event>>>, CallError> {
         let mut memory = EventMemory::default();
         let failed = |error| read_error(&self.services.node, error);
         loop {
@@ -458,7 +457,7 @@ impl LockCall {
         let is_outage = |reason: Reason| reason.is_transient() || reason == Reason::OutcomeUnknown;
         loop {
             match self.txn(request.clone()).await {
-                Err(status) if ApiError::from_status(&status).reason.is_some_and(is_outage) => {}
+                Err(error) if error.reason.is_some_and(is_outage) => {}
                 result => return result,
             }
             tokio::time::sleep(RETRY_INTERVAL).await;

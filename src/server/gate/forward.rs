@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::{Buf, Bytes};
 use futures::future::OptionFuture;
 use nezha_api::codec::{AnyCodec, AnyMessage, Decode};
-use nezha_api::errors::{self, ApiError, LeaderHint, Reason};
+use nezha_api::errors::{self, ApiError, CallError, LeaderHint, Reason};
 use nezha_transport::Dialer;
 use tokio::time::{Instant, timeout_at};
 use tonic::body::Body;
@@ -90,6 +90,7 @@ impl Forwarder {
             leader,
             addr: addr.ok_or_else(|| self.node.not_leader())?,
             path: method.row().path(call.is_etcd),
+            access,
             call,
         };
         let (mut request, slot) = (call.forwarded(message), PermitSlot::default());
@@ -104,7 +105,7 @@ impl Forwarder {
                 return Ok(response);
             }
             // Boxed, so that the future of a small write stays small.
-            Box::pin(attempt.send_alone(request, access, slot.clone())).await
+            Box::pin(attempt.send_alone(request, slot.clone())).await
         };
         let sent = Instant::now();
         let response = self.wait_response(leader, access, call, sending).await?;
@@ -116,7 +117,7 @@ impl Forwarder {
             prost::encoding::message::encode(1, &self.node.etcd_header(0), &mut header);
         }
         let response = decode(&mut response.chain(&header[..]));
-        let response = response.map_err(|status| self.client_error(leader, access, status))?;
+        let response = response.map_err(|status| attempt.client_error(status))?;
         if access == Access::LeaderWrite && attempt.path.starts_with(ETCD_CLUSTER_SERVICE) {
             // etcdctl 3.4 prints the variables of a new member from the local list of this member. The wait
             // fails if the change has removed this member or the leader.
@@ -131,8 +132,8 @@ impl Forwarder {
         leader: &LeaderHint,
         access: Access,
         call: &CallContext,
-        sending: impl Future<Output = Result<Response<Bytes>, Status>>,
-    ) -> Result<Bytes, Status> {
+        sending: impl Future<Output = Result<Response<Bytes>, CallError>>,
+    ) -> Result<Bytes, CallError> {
         let response = tokio::select! {
             biased;
             response = timeout_at(call.deadline, sending) => response,
@@ -152,31 +153,9 @@ impl Forwarder {
                 }
                 Ok(response.into_inner())
             }
-            Ok(Err(status)) => Err(self.client_error(leader, access, status)),
+            Ok(Err(error)) => Err(error),
             Err(_) => Err(no_response(&self.node.name, leader, access)),
         }
-    }
-
-    /// Converts an error of the leader or of the connection to the error for the client.
-    fn client_error(&self, leader: &LeaderHint, access: Access, status: Status) -> Status {
-        // Only errors of a Nezha server have a reason; all others come from the connection.
-        match ApiError::from_status(&status).reason {
-            // The client must not conclude that this member is stopping.
-            Some(Reason::Stopping) => {
-                self.node.raft.expect_successor();
-                return errors::not_leader(&self.node.name, self.node.leader_info().term, None);
-            }
-            None | Some(Reason::WrongMember) => {}
-            Some(_) => return status,
-        }
-        tracing::debug!(leader = leader.endpoint, %status, "forwarding failed");
-        connection_error(
-            &self.node.name,
-            self.node.leader_info().term,
-            leader,
-            access,
-            &status,
-        )
     }
 }
 
@@ -187,16 +166,40 @@ struct Attempt<'a> {
     /// Peer address of the leader.
     addr: &'a str,
     path: &'static str,
+    access: Access,
     call: &'a CallContext,
 }
 
 impl Attempt<'_> {
+    /// Converts an error of the leader or of the connection to the error for the client.
+    fn client_error(&self, status: Status) -> CallError {
+        let (node, error) = (&self.forwarder.node, ApiError::from_status(&status));
+        // Only errors of a Nezha server have a reason; all others come from the connection.
+        match error.reason {
+            // The client must not conclude that this member is stopping.
+            Some(Reason::Stopping) => {
+                node.raft.expect_successor();
+                return errors::not_leader(&node.name, node.leader_info().term, None);
+            }
+            None | Some(Reason::WrongMember) => {}
+            Some(_) => return Box::new(error),
+        }
+        tracing::debug!(leader = self.leader.endpoint, %status, "forwarding failed");
+        connection_error(
+            &node.name,
+            node.leader_info().term,
+            self.leader,
+            self.access,
+            &status,
+        )
+    }
+
     /// Sends the call on the shared stream. Returns `None` if it has changed nothing and must be sent alone.
     async fn send_shared(
         &self,
         request: &Request<AnyMessage>,
         slot: &PermitSlot,
-    ) -> Result<Option<Response<Bytes>>, Status> {
+    ) -> Result<Option<Response<Bytes>>, CallError> {
         let stream = self
             .forwarder
             .connection
@@ -227,16 +230,15 @@ impl Attempt<'_> {
         {
             cut_off(&self.call.account);
         }
-        response.map(Some)
+        response.map(Some).map_err(|status| self.client_error(status))
     }
 
     /// Sends the call on its own HTTP/2 stream. `slot` receives the permit of a large response.
     async fn send_alone(
         &self,
         mut request: Request<AnyMessage>,
-        access: Access,
         slot: PermitSlot,
-    ) -> Result<Response<Bytes>, Status> {
+    ) -> Result<Response<Bytes>, CallError> {
         let (Forwarder { node, connection }, call) = (self.forwarder, self.call);
         let channel = connection.channel(self.leader.id, self.addr, request.get_ref().encoded_len())?;
         node.raft.identity().sign(request.metadata_mut(), self.leader.id);
@@ -258,7 +260,7 @@ impl Attempt<'_> {
         let mut grpc = Grpc::new(MapResponse::new(channel, admit)).max_decoding_message_size(usize::MAX);
         grpc.ready()
             .await
-            .map_err(|error| Status::from_error(error.into()))?;
+            .map_err(|error| self.client_error(Status::from_error(error.into())))?;
         let path = PathAndQuery::from_static(self.path);
         let codec = AnyCodec(|message| Ok(message.copy_to_bytes(message.remaining())));
         let response = grpc.unary(request, path, codec).await;
@@ -269,10 +271,10 @@ impl Attempt<'_> {
                 cut_off(&call.account);
             }
             // Without memory for the response, the error would say that nothing was changed.
-            if access == Access::LeaderWrite && has_responded {
-                return errors::response_failed(&node.name, &status);
+            if self.access == Access::LeaderWrite && has_responded {
+                return errors::response_failed(&node.name, &ApiError::from_status(&status));
             }
-            status
+            self.client_error(status)
         })
     }
 }
@@ -283,7 +285,7 @@ fn cut_off(account: &Account) {
 }
 
 /// Returns the error for a call to which `leader` has not responded in time.
-fn no_response(node: &str, leader: &LeaderHint, access: Access) -> Status {
+fn no_response(node: &str, leader: &LeaderHint, access: Access) -> CallError {
     if access != Access::LeaderWrite {
         return errors::timed_out(node, &format!("the leader at {}", leader.endpoint));
     }
@@ -299,7 +301,13 @@ fn is_unsent(status: &Status) -> bool {
 }
 
 /// Returns the error for a call that failed with `status` on the way to `leader`.
-fn connection_error(node: &str, term: u64, leader: &LeaderHint, access: Access, status: &Status) -> Status {
+fn connection_error(
+    node: &str,
+    term: u64,
+    leader: &LeaderHint,
+    access: Access,
+    status: &Status,
+) -> CallError {
     // The request has not reached the leader.
     if errors::is_safe_to_retry(status) || is_unsent(status) {
         return errors::not_leader(node, term, Some(leader.clone()));
@@ -327,12 +335,12 @@ fn connection_error(node: &str, term: u64, leader: &LeaderHint, access: Access, 
 mod tests {
     use super::*;
 
-    fn client_error(access: Access, status: &Status) -> ApiError {
+    fn client_error(access: Access, status: &Status) -> CallError {
         let leader = LeaderHint {
             id: 2,
             endpoint: "h2:7379".into(),
         };
-        ApiError::from_status(&connection_error("n1", 7, &leader, access, status))
+        connection_error("n1", 7, &leader, access, status)
     }
 
     /// Regression: a read failed with NOT_LEADER if the leader did not respond, and the client retried at the

@@ -4,12 +4,12 @@
 use std::ops::Bound;
 
 use bytes::Bytes;
+use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::WatchCreateRequest;
+use nezha_api::prefix_range;
 use nezha_api::v1::{ListChildrenRequest, ScanRequest};
-use nezha_api::{errors, prefix_range};
 use nezha_store::KEY_BYTES_MAX;
 use nezha_store::index::ScanRange;
-use tonic::Status;
 
 /// Returns `key` and `range_end` of a watch. Copies them, so that they do not keep the request in memory.
 pub fn watch_range(request: &WatchCreateRequest) -> (Bytes, Bytes) {
@@ -27,7 +27,7 @@ pub fn lock_range(name: &[u8]) -> (Bytes, Bytes) {
 }
 
 /// Returns the remaining range of a ListChildren.
-pub fn children_range(request: &ListChildrenRequest) -> Result<ScanRange, Status> {
+pub fn children_range(request: &ListChildrenRequest) -> Result<ScanRange, CallError> {
     scan_range(&ScanRequest {
         prefix: request.prefix.clone(),
         start: request.start.clone(),
@@ -36,7 +36,7 @@ pub fn children_range(request: &ListChildrenRequest) -> Result<ScanRange, Status
 }
 
 /// Converts prefix, bounds and resume key of a Scan to the remaining range.
-pub fn scan_range(request: &ScanRequest) -> Result<ScanRange, Status> {
+pub fn scan_range(request: &ScanRequest) -> Result<ScanRange, CallError> {
     // One byte more than a key: a range with only the longest key ends at this key and a zero byte.
     let longest = KEY_BYTES_MAX as usize + 1;
     let fields = [

@@ -3,11 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use nezha_raft::PeerIdentity;
 use nezha_transport::{Dialer, MemberChannel};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
-use tonic::Status;
 use tonic::transport::Endpoint;
 
 use super::write_stream::{self, WriteStream};
@@ -56,7 +55,7 @@ impl LeaderConnection {
     }
 
     /// Returns a channel to the leader `id` with the peer address `endpoint`, for a message of `bytes` bytes.
-    pub fn channel(&self, id: u64, endpoint: &str, bytes: usize) -> Result<MemberChannel, Status> {
+    pub fn channel(&self, id: u64, endpoint: &str, bytes: usize) -> Result<MemberChannel, CallError> {
         let channels = self.channels(id, endpoint)?;
         Ok(if bytes > LARGE_MESSAGE_BYTES {
             channels.large.clone()
@@ -66,14 +65,14 @@ impl LeaderConnection {
     }
 
     /// Returns the stream of small writes to the leader `id`, and opens it if necessary.
-    pub(super) fn write_stream(&self, id: u64, endpoint: &str) -> Result<Arc<WriteStream>, Status> {
+    pub(super) fn write_stream(&self, id: u64, endpoint: &str) -> Result<Arc<WriteStream>, CallError> {
         let Channels { small, writes, .. } = &mut *self.channels(id, endpoint)?;
         writes.take_if(|(leader, stream)| *leader != id || stream.has_ended());
         let open = || WriteStream::to_member(self.identity.clone(), id, small.clone(), write_stream::PATH);
         Ok(writes.get_or_insert_with(|| (id, Arc::new(open()))).1.clone())
     }
 
-    fn channels(&self, id: u64, endpoint: &str) -> Result<MappedMutexGuard<'_, Channels>, Status> {
+    fn channels(&self, id: u64, endpoint: &str) -> Result<MappedMutexGuard<'_, Channels>, CallError> {
         let mut current = self.current.lock();
         let valid = match current.take() {
             Some((at, channels)) if at == endpoint && !channels.is_misdirected(id) => (at, channels),
@@ -82,7 +81,7 @@ impl LeaderConnection {
         Ok(MutexGuard::map(current, |current| &mut current.insert(valid).1))
     }
 
-    fn connect(&self, endpoint: &str) -> Result<Channels, Status> {
+    fn connect(&self, endpoint: &str) -> Result<Channels, CallError> {
         let to = Endpoint::from_shared(format!("http://{endpoint}"))
             .map_err(|e| errors::invalid_request("leader_endpoint", &format!("{endpoint}: {e}")))?
             .connect_timeout(CONNECT_WAIT)

@@ -22,11 +22,10 @@ use std::sync::Arc;
 use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use nezha_api::codec::{AnyMessage, Decode};
-use nezha_api::errors::{self, ApiError, LeaderHint, Reason};
+use nezha_api::errors::{self, CallError, LeaderHint, Reason};
 use nezha_transport::Dialer;
 use prost::Message;
 use tokio::time::Instant;
-use tonic::Status;
 
 use crate::memory::{Admitted, Reply};
 use crate::metrics::PROPOSALS_FAILED;
@@ -72,7 +71,7 @@ impl Gate {
         &self,
         request: AnyRequest<'_>,
         call: &mut CallContext,
-    ) -> Result<Authorization, Status> {
+    ) -> Result<Authorization, CallError> {
         self.route(request, call)?;
         self.authorizer.authorize(request, call).await
     }
@@ -80,7 +79,7 @@ impl Gate {
     /// Decides whether a call may run now, and on which member. Does not wait, and checks no permission.
     ///
     /// Errors: STOPPING; NOT_READY; NO_LEADER; TIMED_OUT; NOT_LEADER if the call may not be forwarded.
-    pub fn route(&self, request: AnyRequest<'_>, call: &CallContext) -> Result<Route, Status> {
+    pub fn route(&self, request: AnyRequest<'_>, call: &CallContext) -> Result<Route, CallError> {
         let node = &self.node;
         match request.access() {
             Access::Always => {}
@@ -99,7 +98,7 @@ impl Gate {
         Ok(Route::Local)
     }
 
-    fn find_leader(&self, call: &CallContext) -> Result<Route, Status> {
+    fn find_leader(&self, call: &CallContext) -> Result<Route, CallError> {
         let node = &self.node;
         node.check_not_stopping()?;
         // Until here, nothing was proposed. After forwarding, an expired call would have an unknown outcome.
@@ -163,7 +162,7 @@ impl Gate {
                     // Boxed, so that the future of a local call stays small.
                     Box::pin(self.forwarder.forward(&leader, method, message, &call, decode)).await
                 }
-                Err(status) => Err(status),
+                Err(error) => Err(error),
             };
             let Some(copy) = copy.filter(|_| result.as_ref().is_err_and(lacks_leader)) else {
                 return authorization.finish(result);
@@ -189,8 +188,7 @@ pub fn erase_reply<'a, A: Message + 'static>(
     Box::pin(reply.map_ok(|Admitted(response, permit)| Admitted(AnyMessage::new(response), permit)))
 }
 
-fn lacks_leader(status: &Status) -> bool {
-    let error = ApiError::from_status(status);
+fn lacks_leader(error: &CallError) -> bool {
     let reasons = [Reason::NotLeader, Reason::NoLeader, Reason::NotReady];
     error.proposed == Some(false) && error.reason.is_some_and(|reason| reasons.contains(&reason))
 }

@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
+use nezha_raft::ReadError;
 use nezha_store::txn::Refusal;
 use tokio::time::{Instant, timeout_at};
-use tonic::Status;
 
 use super::call_context::CallContext;
-use super::refusal::refusal_status;
+use super::refusal::refusal_error;
 use crate::node_state::NodeState;
-use nezha_raft::ReadError;
 
 /// Maximum time for which a call of the etcd API waits until its member has started, and again until there is
 /// a leader. etcd waits too, so its clients do not repeat writes. Longer than a normal election, and shorter
@@ -21,16 +20,16 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 impl NodeState {
     /// Like [`NodeState::wait_readable`], for a read of keys. Errors: also IMPORTING.
-    pub async fn read_point(&self, is_stale: bool, call: &CallContext) -> Result<u64, Status> {
+    pub async fn read_point(&self, is_stale: bool, call: &CallContext) -> Result<u64, CallError> {
         let revision = self.wait_readable(is_stale, call).await?;
         self.check_not_importing().map(|()| revision)
     }
 
     /// Checks that no import is unfinished. A client would conclude that the keys and leases that are still
     /// missing were deleted. Errors: IMPORTING.
-    pub fn check_not_importing(&self) -> Result<(), Status> {
+    pub fn check_not_importing(&self) -> Result<(), CallError> {
         if self.store.is_importing() {
-            return Err(refusal_status(Refusal::Importing));
+            return Err(refusal_error(Refusal::Importing));
         }
         Ok(())
     }
@@ -39,7 +38,7 @@ impl NodeState {
     /// linearizable read waits for a leader like a forwarded call.
     ///
     /// Errors: NOT_LEADER, NO_LEADER, TIMED_OUT, NOT_READY, STOPPING. Those of a follower name the leader.
-    pub async fn wait_readable(&self, is_stale: bool, call: &CallContext) -> Result<u64, Status> {
+    pub async fn wait_readable(&self, is_stale: bool, call: &CallContext) -> Result<u64, CallError> {
         self.check_not_minority()?;
         if is_stale {
             self.check_local_read()?;

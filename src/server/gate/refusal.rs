@@ -1,17 +1,15 @@
 //! Errors for commands that apply has refused, and for callers without a permission.
 
-use nezha_api::errors::{self, Reason};
+use nezha_api::errors::{self, CallError, Reason};
 use nezha_api::etcd::AlarmType;
-use tonic::Status;
+use nezha_store::txn::{AuthError, Refusal};
 
 use crate::node_state::CORRUPT_ALARM;
 
-use nezha_store::txn::{AuthError, Refusal};
-
 /// Returns the error for a command that has changed nothing.
-pub fn refusal_status(refusal: Refusal) -> Status {
+pub fn refusal_error(refusal: Refusal) -> CallError {
     let (reason, text) = match refusal {
-        Refusal::Auth(error) => return auth_status(error),
+        Refusal::Auth(error) => return auth_error(error),
         Refusal::Conflict => (
             Reason::Overloaded,
             "the compared values changed too often; nothing was changed, retry",
@@ -98,7 +96,7 @@ pub fn refusal_status(refusal: Refusal) -> Status {
 }
 
 /// Returns the error for a refused caller, or for a refused change of users or roles.
-pub fn auth_status(error: AuthError) -> Status {
+pub fn auth_error(error: AuthError) -> CallError {
     let reason = match error {
         AuthError::UserRequired => Reason::UserRequired,
         AuthError::InvalidToken => Reason::InvalidToken,

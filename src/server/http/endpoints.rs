@@ -209,11 +209,8 @@ impl Service<Request<Body>> for HttpEndpoints {
             let (path, query) = (request.uri().path(), request.uri().query().unwrap_or_default());
             let call: &OpenCall = request.extensions().get().expect("the port counts each call");
             // A probe fits into the minimum share of its connection.
-            if let Err(status) = call.admit(false, Instant::now()).await {
-                return Ok(text(
-                    StatusCode::TOO_MANY_REQUESTS,
-                    format!("{}\n", status.message()),
-                ));
+            if let Err(error) = call.admit(false, Instant::now()).await {
+                return Ok(text(StatusCode::TOO_MANY_REQUESTS, format!("{error}\n")));
             }
             if ![Method::GET, Method::HEAD].contains(request.method()) {
                 let text = format!("{} is not supported, use GET\n", request.method());

@@ -2,15 +2,13 @@
 
 use std::sync::Arc;
 
-use nezha_api::errors::{self, Reason};
+use nezha_api::errors::{self, CallError, Reason};
 use nezha_api::peer::Promotion;
+use nezha_raft::{AdminError, MemberAddrs, MemberInfo, NodeId, RaftHandle, addr_problem};
 use tokio::time::Instant;
-use tonic::Status;
 
 use crate::config::name_problem;
 use crate::node_state::NodeState;
-use nezha_raft::addr_problem;
-use nezha_raft::{AdminError, MemberAddrs, MemberInfo, NodeId, RaftHandle};
 
 /// Maximum number of unstarted members. All members try to connect to each of them.
 const UNSTARTED_MAX: usize = 8;
@@ -19,7 +17,7 @@ const UNSTARTED_MAX: usize = 8;
 pub fn check_node<'m>(
     others: impl IntoIterator<Item = &'m MemberInfo>,
     new: &MemberAddrs,
-) -> Result<(), Status> {
+) -> Result<(), CallError> {
     if let Some(problem) = name_problem(&new.name) {
         return Err(errors::invalid_request("name", &problem));
     }
@@ -58,7 +56,7 @@ pub fn check_node<'m>(
 pub fn check_peer_addr<'m>(
     others: impl IntoIterator<Item = &'m MemberInfo>,
     addr: &str,
-) -> Result<(), Status> {
+) -> Result<(), CallError> {
     for member in others {
         if member.node.peer_addr == addr || member.node.planned_peer_addr.as_deref() == Some(addr) {
             return Err(used_by(member, "peer address", addr));
@@ -67,7 +65,7 @@ pub fn check_peer_addr<'m>(
     Ok(())
 }
 
-fn used_by(member: &MemberInfo, what: &str, value: &str) -> Status {
+fn used_by(member: &MemberInfo, what: &str, value: &str) -> CallError {
     let description = format!("it is the {what} of member {} ({})", member.id, member.node.name);
     errors::member_exists(value, &description)
 }
@@ -89,7 +87,7 @@ impl MemberChanges {
     }
 
     /// Converts an error of Raft. `subject` names the member that was to be changed.
-    pub fn failure_status(&self, subject: &str, error: AdminError) -> Status {
+    pub fn call_error(&self, subject: &str, error: AdminError) -> CallError {
         match error {
             AdminError::NotLeader { leader } => self.node.redirect(leader),
             AdminError::Refused { reason, lag } => errors::invalid_state(subject, &reason, lag),
@@ -103,13 +101,13 @@ impl MemberChanges {
         deadline: Instant,
         subject: &str,
         work: impl FnOnce(RaftHandle) -> F,
-    ) -> Result<T, Status>
+    ) -> Result<T, CallError>
     where
         F: Future<Output = Result<T, AdminError>> + Send + 'static,
     {
         let task = tokio::spawn(work(self.node.raft.clone()));
         match tokio::time::timeout_at(deadline, task).await {
-            Ok(Ok(result)) => result.map_err(|error| self.failure_status(subject, error)),
+            Ok(Ok(result)) => result.map_err(|error| self.call_error(subject, error)),
             Ok(Err(e)) => Err(errors::internal(
                 &self.node.name,
                 &format!("the task of the change failed: {e}"),
@@ -124,7 +122,7 @@ impl MemberChanges {
 
     /// Returns the committed members, at or after the call. The local membership may be outdated or
     /// uncommitted, and must not be returned to clients as certain.
-    pub async fn agreed_members(&self, deadline: Instant) -> Result<Vec<MemberInfo>, Status> {
+    pub async fn agreed_members(&self, deadline: Instant) -> Result<Vec<MemberInfo>, CallError> {
         self.node.confirm_leader(deadline).await?;
         let settled = self.node.raft.committed_members();
         match tokio::time::timeout_at(deadline, settled).await {
@@ -137,7 +135,7 @@ impl MemberChanges {
     }
 
     /// Adds a learner with a new id.
-    pub async fn add(&self, node: MemberAddrs, deadline: Instant) -> Result<MemberInfo, Status> {
+    pub async fn add(&self, node: MemberAddrs, deadline: Instant) -> Result<MemberInfo, CallError> {
         self.add_with(deadline, |members, _| check_node(members, &node).map(|()| node))
             .await
     }
@@ -148,7 +146,7 @@ impl MemberChanges {
         peer_addr: String,
         promotion: Promotion,
         deadline: Instant,
-    ) -> Result<MemberInfo, Status> {
+    ) -> Result<MemberInfo, CallError> {
         let new_node = |members: &[MemberInfo], id: NodeId| {
             check_peer_addr(members, &peer_addr)?;
             if members.iter().filter(|member| member.is_unstarted()).count() >= UNSTARTED_MAX {
@@ -169,8 +167,8 @@ impl MemberChanges {
     async fn add_with(
         &self,
         deadline: Instant,
-        new_node: impl FnOnce(&[MemberInfo], NodeId) -> Result<MemberAddrs, Status>,
-    ) -> Result<MemberInfo, Status> {
+        new_node: impl FnOnce(&[MemberInfo], NodeId) -> Result<MemberAddrs, CallError>,
+    ) -> Result<MemberInfo, CallError> {
         let Ok(_adding) = tokio::time::timeout_at(deadline, self.adding.lock()).await else {
             return Err(errors::timed_out(&self.node.name, "another member to be added"));
         };
@@ -207,7 +205,7 @@ impl MemberChanges {
         old: MemberInfo,
         member: &MemberInfo,
         deadline: Instant,
-    ) -> Result<(), Status> {
+    ) -> Result<(), CallError> {
         let (id, node) = (member.id, member.node.clone());
         self.change(deadline, &member.node.name, move |raft| async move {
             raft.update_member(&old, node).await
@@ -218,7 +216,7 @@ impl MemberChanges {
     }
 
     /// Promotes a learner to a voter.
-    pub async fn promote(&self, member: &MemberInfo, deadline: Instant) -> Result<(), Status> {
+    pub async fn promote(&self, member: &MemberInfo, deadline: Instant) -> Result<(), CallError> {
         let id = member.id;
         self.change(deadline, &member.node.name, move |raft| async move {
             raft.promote(id).await
@@ -229,7 +227,7 @@ impl MemberChanges {
     }
 
     /// Removes a member.
-    pub async fn remove(&self, member: &MemberInfo, deadline: Instant) -> Result<(), Status> {
+    pub async fn remove(&self, member: &MemberInfo, deadline: Instant) -> Result<(), CallError> {
         let id = member.id;
         self.change(deadline, &member.node.name, move |raft| async move {
             raft.remove(id).await
@@ -244,8 +242,6 @@ impl MemberChanges {
 
 #[cfg(test)]
 pub mod tests {
-    use nezha_api::errors::ApiError;
-
     use super::*;
 
     pub fn member(id: u64, voter: bool) -> MemberInfo {
@@ -261,10 +257,6 @@ pub mod tests {
             voter,
             matched: None,
         }
-    }
-
-    pub fn reason(status: &Status) -> Option<Reason> {
-        ApiError::from_status(status).reason
     }
 
     #[test]
@@ -283,7 +275,7 @@ pub mod tests {
             new("n4", "h4:1", "h1:7379"),
         ] {
             assert_eq!(
-                reason(&check_node(&members, &clash).unwrap_err()),
+                check_node(&members, &clash).unwrap_err().reason,
                 Some(Reason::MemberExists)
             );
         }
@@ -294,7 +286,7 @@ pub mod tests {
             new("n4", "h4:1", "h4:1"),
         ] {
             assert_eq!(
-                reason(&check_node(&members, &bad).unwrap_err()),
+                check_node(&members, &bad).unwrap_err().reason,
                 Some(Reason::InvalidRequest)
             );
         }

@@ -16,7 +16,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use http_body::{Body as HttpBody, Frame};
 use nezha_api::codec::count_txn_submessages;
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -74,7 +74,7 @@ pub struct Upload {
 impl Upload {
     /// Waits until the connection may send a message of `bytes`. Its large messages arrive one after the
     /// other, so that they do not all stay incomplete. Errors: OVERLOADED.
-    pub async fn start(account: &Account, bytes: u64) -> Result<Self, Status> {
+    pub async fn start(account: &Account, bytes: u64) -> Result<Self, CallError> {
         let (mut input, mut slot) = (None, None);
         // The member that forwards a call has already applied these limits.
         if account.id.member == 0 && bytes > u64::from(WINDOW_BYTES) {
@@ -108,7 +108,7 @@ impl UnadmittedBytes {
     ///
     /// Errors: OVERLOADED if such messages take half of the exhausted budget, and this client is above its
     /// share.
-    pub fn count(account: &Account, bytes: u64, window: u32) -> Result<Self, Status> {
+    pub fn count(account: &Account, bytes: u64, window: u32) -> Result<Self, CallError> {
         let (accountant, bytes) = (account.accountant(), bytes.min(window.into()));
         if accountant.is_exhausted()
             && accountant.used_for(Purpose::Forwarded) > accountant.budget / 2
@@ -178,7 +178,7 @@ pub struct MessageLimit {
     /// Maximum message size in bytes.
     pub message_bytes_max: u64,
     /// Creates the error for a larger message.
-    pub too_large: fn(actual: u64, limit: u64) -> Status,
+    pub too_large: fn(actual: u64, limit: u64) -> CallError,
     /// Whether each message has a permit in the [`PermitSlot`]. Otherwise only a large unary one has.
     pub needs_permit: bool,
     /// Whether the message is a transaction, which may have many submessages.
@@ -191,7 +191,7 @@ enum BodyState {
     /// Reading the prefix.
     Prefix,
     /// Waiting for admission.
-    Waiting(BoxFuture<'static, Result<Admission, Status>>),
+    Waiting(BoxFuture<'static, Result<Admission, CallError>>),
     /// Admitted; this many bytes are missing.
     Open(u64),
 }
@@ -267,7 +267,7 @@ impl AdmittedBody {
     }
 
     /// Admits the message whose prefix is buffered, rejects it, or starts to wait.
-    fn admit(&mut self) -> Result<(), Status> {
+    fn admit(&mut self) -> Result<(), CallError> {
         let MessageLimit {
             kind,
             message_bytes_max,
@@ -340,7 +340,7 @@ impl AdmittedBody {
     }
 
     /// Delivers the received bytes of the admitted message, of which `left` bytes are missing.
-    fn deliver(&mut self, left: u64) -> Result<Frame<Bytes>, Status> {
+    fn deliver(&mut self, left: u64) -> Result<Frame<Bytes>, CallError> {
         let (buffered, is_stream) = (self.buffered.len() as u64, self.buffers.is_some());
         if buffered > left && !is_stream {
             return Err(errors::invalid_request(
@@ -380,7 +380,7 @@ impl AdmittedBody {
     }
 
     /// Counts the received bytes of a client before a wait. Errors: OVERLOADED.
-    fn count_buffered(&mut self) -> Result<(), Status> {
+    fn count_buffered(&mut self) -> Result<(), CallError> {
         let (account, bytes) = (&self.account, self.buffered.len() as u64);
         if account.id.member != 0 || self.limit.kind == BodyKind::Response {
             return Ok(());
@@ -414,7 +414,9 @@ impl AdmittedBody {
                     self.state = BodyState::Prefix;
                     self.open(admission?);
                 }
-                &mut BodyState::Open(left) if may_deliver => return Poll::Ready(Some(self.deliver(left))),
+                &mut BodyState::Open(left) if may_deliver => {
+                    return Poll::Ready(Some(Ok(self.deliver(left)?)));
+                }
                 BodyState::Prefix if self.buffered.len() >= PREFIX_BYTES => self.admit()?,
                 _ if self.has_ended => return Poll::Ready(None),
                 _ => match ready!(Pin::new(&mut self.inner).poll_frame(cx)) {

@@ -20,6 +20,7 @@ pub use fair_share::Cause;
 pub use ledger::Purpose;
 
 use futures::stream::BoxStream;
+use nezha_api::errors::CallError;
 use tonic::Status;
 
 /// A message or value up to this size needs no permit, because the permit of its call includes it.
@@ -37,7 +38,7 @@ impl<T> From<T> for Admitted<T> {
 }
 
 /// Result of a unary call.
-pub type Reply<T> = Result<Admitted<T>, Status>;
+pub type Reply<T> = Result<Admitted<T>, CallError>;
 
 /// Result of a call with a stream of responses.
-pub type StreamReply<T> = Result<BoxStream<'static, Result<T, Status>>, Status>;
+pub type StreamReply<T> = Result<BoxStream<'static, Result<T, Status>>, CallError>;

@@ -8,6 +8,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, Bytes};
 use futures::task::AtomicWaker;
 use http_body::{Body as HttpBody, Frame, SizeHint};
+use nezha_api::errors::CallError;
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
@@ -75,7 +76,7 @@ impl OpenCall {
     }
 
     /// Reserves the memory for serving the call, unless it has some. Errors: see [`Account::acquire`].
-    pub async fn admit(&self, is_endless: bool, until: Instant) -> Result<(), Status> {
+    pub async fn admit(&self, is_endless: bool, until: Instant) -> Result<(), CallError> {
         // The health checks of other members never wait.
         if self.0.admitted.get().is_none() && !self.account().id.is_member() {
             let (purpose, bytes) = if is_endless {

@@ -7,11 +7,12 @@ use bytes::{BufMut, Bytes};
 use futures::{Stream, StreamExt, stream};
 use http_body::Frame;
 use http_body_util::StreamBody;
+use nezha_api::errors::{self, CallError};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::HeaderMap;
+use tonic::{Code, Status};
 
 use super::UNCOUNTED_BYTES_MAX;
 use super::accountant::{Account, Permit};
@@ -56,7 +57,7 @@ impl ResponseWriter {
     }
 
     /// Starts a message of `len` bytes, at most [`RESPONSE_BYTES_MAX`].
-    pub async fn start(&mut self, len: usize) -> Result<(), Status> {
+    pub async fn start(&mut self, len: usize) -> Result<(), CallError> {
         let is_short = self.account.accountant().is_exhausted();
         self.flush_if_at_least(if is_short { SMALL_CHUNK_BYTES } else { CHUNK_BYTES })
             .await?;
@@ -83,7 +84,7 @@ impl ResponseWriter {
 
     /// Continues the current message. Copies `bytes`, so that the buffers of the connection do not keep them
     /// in memory.
-    pub async fn write(&mut self, bytes: &[u8]) -> Result<(), Status> {
+    pub async fn write(&mut self, bytes: &[u8]) -> Result<(), CallError> {
         for bytes in bytes.chunks(CHUNK_BYTES) {
             self.flush_if_at_least(CHUNK_BYTES).await?;
             self.write_with(|chunk| chunk.extend_from_slice(bytes));
@@ -92,7 +93,7 @@ impl ResponseWriter {
     }
 
     /// Continues the current message without a copy. `chunk` must not be a part of a larger buffer.
-    pub async fn write_chunk(&mut self, chunk: Bytes) -> Result<(), Status> {
+    pub async fn write_chunk(&mut self, chunk: Bytes) -> Result<(), CallError> {
         self.flush().await?;
         let slot = self.chunks.reserve().await.map_err(|_| disconnected())?;
         self.unwritten_bytes -= chunk.len();
@@ -101,7 +102,7 @@ impl ResponseWriter {
         Ok(())
     }
 
-    async fn flush_if_at_least(&mut self, bytes: usize) -> Result<(), Status> {
+    async fn flush_if_at_least(&mut self, bytes: usize) -> Result<(), CallError> {
         if self.chunk.len() >= bytes {
             self.flush().await?;
         }
@@ -109,7 +110,7 @@ impl ResponseWriter {
     }
 
     /// Passes all written bytes to the connection. Cancel-safe.
-    pub async fn flush(&mut self) -> Result<(), Status> {
+    pub async fn flush(&mut self) -> Result<(), CallError> {
         if !self.chunk.is_empty() {
             let slot = self.chunks.reserve().await.map_err(|_| disconnected())?;
             let frame = Frame::data(std::mem::take(&mut self.chunk).into());
@@ -119,7 +120,7 @@ impl ResponseWriter {
     }
 
     /// Waits until the client has disconnected.
-    pub fn closed(&self) -> impl Future<Output = Status> + use<> {
+    pub fn closed(&self) -> impl Future<Output = CallError> + use<> {
         let chunks = self.chunks.clone();
         async move {
             chunks.closed().await;
@@ -165,8 +166,8 @@ pub fn trailers(status: &Status) -> Result<Frame<Bytes>, Status> {
         .map(|()| Frame::trailers(trailers))
 }
 
-fn disconnected() -> Status {
-    Status::cancelled("the client has disconnected")
+fn disconnected() -> CallError {
+    errors::plain(Code::Cancelled, "the client has disconnected")
 }
 
 #[cfg(test)]

@@ -9,20 +9,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use nezha_api::errors::{self, LeaderHint};
+use nezha_api::errors::{self, CallError, LeaderHint};
 use nezha_api::etcd;
 use nezha_api::v1::ResponseHeader;
-use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, timeout_at};
-use tonic::Status;
-
-use crate::config::Config;
-use crate::metrics::LEADER_CHANGES;
-use crate::watch::Hub;
 use nezha_raft::{MemberAddrs, NodeId, RaftHandle, RaftStatus, ReadError};
 use nezha_store::data_dir::Identity;
 use nezha_store::index::IndexError;
 use nezha_store::{Store, StoreError};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout_at};
+
+use crate::config::Config;
+use crate::metrics::LEADER_CHANGES;
+use crate::watch::Hub;
 pub use start_phase::{Phase, StartPhase};
 
 /// Minimum interval between updates of the leader, because the metrics of Raft change with each write.
@@ -138,10 +137,10 @@ impl NodeState {
 
     /// Waits until a stream or a waiting call must end, and returns its error: this node is stopping, or has
     /// lost the leader that the call requires.
-    pub async fn interrupted(&self, requires_leader: bool) -> Status {
+    pub async fn interrupted(&self, requires_leader: bool) -> CallError {
         let stopped = self.stopped.notified();
-        if let Err(status) = self.check_not_stopping() {
-            return status;
+        if let Err(error) = self.check_not_stopping() {
+            return error;
         }
         let leaderless = async { drop(self.is_leaderless.subscribe().wait_for(|is_lost| *is_lost).await) };
         tokio::select! {
@@ -160,7 +159,7 @@ impl NodeState {
 
     /// Checks that this node has a leader or is about to have one, if a call requires that. Errors:
     /// NO_LEADER.
-    pub fn check_leader(&self, requires_leader: bool) -> Result<(), Status> {
+    pub fn check_leader(&self, requires_leader: bool) -> Result<(), CallError> {
         if requires_leader && self.leader.load().leader.is_none() && !self.raft.is_leader_changing() {
             return Err(self.not_leader());
         }
@@ -184,7 +183,7 @@ impl NodeState {
     /// and at most half of the time until `deadline`. Returns the revision that it then has.
     ///
     /// Errors: STOPPING if Raft stops during the wait.
-    pub async fn wait_known_revision(&self, deadline: Instant) -> Result<u64, Status> {
+    pub async fn wait_known_revision(&self, deadline: Instant) -> Result<u64, CallError> {
         let (wanted, applied) = (
             self.leader_revision.load(Ordering::Relaxed),
             self.store.index().revision(),
@@ -202,14 +201,14 @@ impl NodeState {
         };
         // Boxed, so that the future of other reads stays small.
         match Box::pin(tokio::time::timeout(limit, wait)).await {
-            Ok(Err(status)) => Err(status),
+            Ok(Err(error)) => Err(error),
             Ok(Ok(())) | Err(_) => Ok(self.store.index().revision()),
         }
     }
 
     /// Checks that a read of `revision` does not call it a future revision after this node has returned it.
     /// Errors: TIMED_OUT.
-    pub fn check_applied(&self, revision: u64) -> Result<(), Status> {
+    pub fn check_applied(&self, revision: u64) -> Result<(), CallError> {
         let returned = self.leader_revision.load(Ordering::Relaxed);
         if (1..=returned).contains(&revision) && revision > self.store.index().revision() {
             let what = format!("this member to apply revision {revision}");
@@ -234,7 +233,7 @@ impl NodeState {
     }
 
     /// Checks that this node accepts requests. Errors: STOPPING (proposed=false).
-    pub fn check_not_stopping(&self) -> Result<(), Status> {
+    pub fn check_not_stopping(&self) -> Result<(), CallError> {
         if self.stopping.load(Ordering::Acquire) {
             Err(errors::stopping(&self.name))
         } else {
@@ -243,7 +242,7 @@ impl NodeState {
     }
 
     /// Checks that this node accepts local reads. Errors: STOPPING; NOT_READY while it replays its log.
-    pub fn check_local_read(&self) -> Result<(), Status> {
+    pub fn check_local_read(&self) -> Result<(), CallError> {
         self.check_not_stopping()?;
         if self.ready.load(Ordering::Acquire) {
             Ok(())
@@ -274,7 +273,7 @@ impl NodeState {
     }
 
     /// Checks that no majority has other keys than this node. Errors: NOT_READY.
-    pub fn check_not_minority(&self) -> Result<(), Status> {
+    pub fn check_not_minority(&self) -> Result<(), CallError> {
         if self.store.is_minority() {
             return Err(self.with_leader(errors::in_minority(&self.name)));
         }
@@ -283,7 +282,7 @@ impl NodeState {
 
     /// Waits until a majority confirms that this member is the leader, for a read of state that only the
     /// leader has. Errors: as [`NodeState::as_leader`].
-    pub async fn confirm_leader(&self, deadline: Instant) -> Result<(), Status> {
+    pub async fn confirm_leader(&self, deadline: Instant) -> Result<(), CallError> {
         self.check_not_minority()?;
         self.as_leader(deadline, self.raft.confirm_leader()).await
     }
@@ -293,7 +292,7 @@ impl NodeState {
         &self,
         deadline: Instant,
         operation: impl Future<Output = Result<T, ReadError>>,
-    ) -> Result<T, Status> {
+    ) -> Result<T, CallError> {
         match timeout_at(deadline, operation).await {
             Ok(result) => result.map_err(|error| self.read_error(&error)),
             Err(_) => Err(errors::timed_out(&self.name, "a majority to confirm the leader")),
@@ -301,7 +300,7 @@ impl NodeState {
     }
 
     /// Converts the error of a read barrier to the error for the client.
-    pub fn read_error(&self, error: &ReadError) -> Status {
+    pub fn read_error(&self, error: &ReadError) -> CallError {
         tracing::debug!(%error, "read barrier failed");
         match error {
             ReadError::NotLeader | ReadError::Unavailable { .. } => self.not_leader(),
@@ -393,13 +392,14 @@ impl NodeState {
     }
 
     /// Returns the error NOT_LEADER or NO_LEADER (proposed=false), with the leader that this node knows.
-    pub fn not_leader(&self) -> Status {
+    pub fn not_leader(&self) -> CallError {
         errors::not_leader(&self.name, self.leader_info().term, self.leader_hint())
     }
 
     /// Adds the leader to the error of a call that only this member cannot serve, unless it is the leader.
-    pub fn with_leader(&self, status: Status) -> Status {
-        errors::with_leader(status, self.leader_hint())
+    pub fn with_leader(&self, mut error: CallError) -> CallError {
+        error.leader = self.leader_hint();
+        error
     }
 
     fn leader_hint(&self) -> Option<LeaderHint> {
@@ -408,7 +408,7 @@ impl NodeState {
     }
 
     /// Like [`NodeState::not_leader`], with the leader that Raft returned in its error.
-    pub fn redirect(&self, leader: Option<(NodeId, MemberAddrs)>) -> Status {
+    pub fn redirect(&self, leader: Option<(NodeId, MemberAddrs)>) -> CallError {
         errors::not_leader(
             &self.name,
             self.leader_info().term,
@@ -418,12 +418,12 @@ impl NodeState {
 
     /// Converts an error of the store to the error for the client, and marks corrupt files. A follower names
     /// the leader, so that clients repeat their read there.
-    pub fn store_error(&self, error: &StoreError) -> Status {
+    pub fn store_error(&self, error: &StoreError) -> CallError {
         self.with_leader(self.local_store_error(error))
     }
 
     /// Like [`NodeState::store_error`], for a call about this member, which no other member can serve.
-    pub fn local_store_error(&self, error: &StoreError) -> Status {
+    pub fn local_store_error(&self, error: &StoreError) -> CallError {
         if let StoreError::Index(IndexError::Canceled) = error {
             return errors::timed_out(&self.name, "the keys to be read");
         }

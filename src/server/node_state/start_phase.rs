@@ -3,9 +3,8 @@
 
 use std::sync::Arc;
 
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use tokio::sync::watch;
-use tonic::Status;
 
 /// A step of the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -54,7 +53,7 @@ impl StartPhase {
     }
 
     /// Returns the error NOT_READY of the node called `name`.
-    pub fn status(&self, name: &str) -> Status {
+    pub fn error(&self, name: &str) -> CallError {
         errors::not_ready(name, self.text())
     }
 }

@@ -12,6 +12,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 use h2::RecvStream;
 use http_body::{Body as HttpBody, Frame};
+use nezha_api::errors::CallError;
 use tonic::Status;
 
 use crate::memory::{Account, Counted, Permit, Purpose};
@@ -76,7 +77,7 @@ impl Input {
         (self.stream, self.error, self.unread, self.counted) = (None, Some(error), Vec::new(), None);
     }
 
-    fn append(&mut self, data: &[u8], account: &Account) -> Result<(), Status> {
+    fn append(&mut self, data: &[u8], account: &Account) -> Result<(), CallError> {
         let len = self.unread.len().saturating_add(data.len());
         if len > self.unread.capacity() {
             let bytes = len.next_power_of_two();
@@ -109,7 +110,7 @@ impl Drain {
             }
             let Some(data) = data else { return };
             if let Err(error) = input.append(&data, &self.1) {
-                input.fail(error);
+                input.fail(error.into());
             }
         }
     }

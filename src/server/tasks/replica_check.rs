@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
-use nezha_api::errors::{ApiError, Reason};
+use nezha_api::errors::{ApiError, CallError, Reason};
 use nezha_api::v1::{Agreement, HashRequest, HashResponse};
 use nezha_status::replicas::majority_hash;
 use nezha_store::Difference;
@@ -43,7 +43,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Hashes a range of this member within a timeout, as the call `Hash` does.
 pub type OwnHash =
-    Box<dyn Fn(HashRequest, Duration) -> BoxFuture<'static, Result<HashResponse, Status>> + Send + Sync>;
+    Box<dyn Fn(HashRequest, Duration) -> BoxFuture<'static, Result<HashResponse, CallError>> + Send + Sync>;
 
 /// Compares this member with the others, and marks it if it differs.
 pub struct ReplicaCheck {
@@ -273,8 +273,8 @@ impl ReplicaCheck {
             .any(|hash| matches!(hash, Some(Err(status)) if has_passed(status)));
         let ours = match ours {
             Ok(ours) => ours,
-            Err(status) => {
-                self.ahead = if has_passed(&status) {
+            Err(error) => {
+                self.ahead = if error.reason == Some(Reason::InvalidState) {
                     AHEAD_MIN.max(self.ahead * 4)
                 } else {
                     self.ahead / 4

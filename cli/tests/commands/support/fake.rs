@@ -91,10 +91,10 @@ impl State {
         let (name, index) = (&self.status.name, request.applied_index);
         self.hashes.push(index);
         if index < self.status.applied_index {
-            return Err(errors::invalid_state(name, "a later index is applied", None));
+            return Err(errors::invalid_state(name, "a later index is applied", None).into());
         }
         if index > self.status.committed_index && self.pace == 0 {
-            return Err(errors::timed_out(name, &format!("log index {index}")));
+            return Err(errors::timed_out(name, &format!("log index {index}")).into());
         }
         self.status.applied_index = index;
         let mut hasher = DefaultHasher::new();

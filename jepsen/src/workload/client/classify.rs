@@ -74,9 +74,9 @@ mod tests {
     #[test]
     fn a_write_has_failed_only_if_that_is_proven() {
         let none = [
-            errors::outcome_unknown("n1", "no response"),
-            errors::internal("n1", "disk", true),
-            errors::data_corrupt("n1", "log/1.log", 7, "CRC differs"),
+            errors::outcome_unknown("n1", "no response").into(),
+            errors::internal("n1", "disk", true).into(),
+            errors::data_corrupt("n1", "log/1.log", 7, "CRC differs").into(),
             Status::unavailable("connection reset"),
             Status::cancelled("Timeout expired"),
             Status::deadline_exceeded(""),
@@ -95,7 +95,7 @@ mod tests {
             errors::value_too_large(17, 16),
             errors::internal("n1", "reading failed", false),
         ];
-        for status in no_effect {
+        for status in no_effect.map(Status::from) {
             assert_eq!(of_status(&status), Proof::NoEffect, "{status:?}");
         }
     }
@@ -110,11 +110,11 @@ mod tests {
         let unavailable = ClientError::Unavailable { failures: Vec::new() };
         assert_eq!(of_error(&unavailable), Proof::NoEffect);
         assert_eq!(
-            of_error(&refused(&errors::no_space("n1", 1, 2, "free space"))),
+            of_error(&refused(&errors::no_space("n1", 1, 2, "free space").into())),
             Proof::NoEffect
         );
         let corrupt = errors::data_corrupt("n1", "f", 0, "CRC differs");
-        assert_eq!(of_error(&refused(&corrupt)), Proof::None);
+        assert_eq!(of_error(&refused(&corrupt.into())), Proof::None);
         let cause = "connection lost".to_owned();
         let unknown = ClientError::OutcomeUnknown {
             endpoint: endpoint.clone(),

@@ -291,7 +291,7 @@ fn canceled(endpoint: &Endpoint, response: &WatchResponse) -> ClientError {
             ),
         ),
     };
-    refused(endpoint, &status)
+    refused(endpoint, &status.into())
 }
 
 fn refused(endpoint: &Endpoint, status: &Status) -> ClientError {

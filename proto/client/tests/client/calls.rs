@@ -51,6 +51,7 @@ fn not_leader(endpoint: &str) -> Status {
             endpoint: endpoint.to_owned(),
         }),
     )
+    .into()
 }
 
 fn value(text: &'static str) -> GetResponse {
@@ -91,7 +92,7 @@ async fn next_request_goes_to_the_leader_in_the_header() {
 async fn retries_during_an_election() {
     let put = respond(|nth, _| {
         if nth < 4 {
-            Err(errors::not_leader("n1", 2, None))
+            Err(errors::not_leader("n1", 2, None).into())
         } else {
             Ok(written(""))
         }
@@ -104,13 +105,9 @@ async fn retries_during_an_election() {
 #[tokio::test]
 async fn write_is_retried_if_not_proposed() {
     let put = respond(|nth, _| match nth {
-        1 => Err(errors::overloaded(
-            "n1",
-            "too much in flight",
-            Duration::from_millis(1),
-        )),
-        2 => Err(errors::timed_out("n1", "admission")),
-        3 => Err(errors::stopping("n1")),
+        1 => Err(errors::overloaded("n1", "too much in flight", Duration::from_millis(1)).into()),
+        2 => Err(errors::timed_out("n1", "admission").into()),
+        3 => Err(errors::stopping("n1").into()),
         _ => Ok(written("")),
     });
     let server = Server::with_put(put).await;
@@ -121,8 +118,8 @@ async fn write_is_retried_if_not_proposed() {
 #[tokio::test]
 async fn write_with_unknown_outcome_is_not_retried() {
     let statuses: [fn() -> Status; 7] = [
-        || errors::outcome_unknown("n1", "leadership was lost"),
-        || errors::internal("n1", "lost the leader", true),
+        || errors::outcome_unknown("n1", "leadership was lost").into(),
+        || errors::internal("n1", "lost the leader", true).into(),
         || Status::unavailable("rejected by a proxy"),
         || Status::deadline_exceeded("too late"),
         || Status::cancelled("Timeout expired"),
@@ -193,7 +190,7 @@ async fn a_large_value_has_no_more_time_to_connect() {
 #[tokio::test]
 async fn write_is_not_retried_shortly_before_the_deadline() {
     let server = Server::with_put(respond(|_, _| {
-        Err(errors::overloaded("n1", "too much in flight", Duration::ZERO))
+        Err(errors::overloaded("n1", "too much in flight", Duration::ZERO).into())
     }))
     .await;
     let options = ClientOptions {
@@ -247,7 +244,7 @@ async fn connection_lost_after_sending_is_outcome_unknown() {
 
 #[tokio::test]
 async fn permanent_error_is_not_retried() {
-    let put = respond(|_, _| Err(errors::value_too_large(20, 16)));
+    let put = respond(|_, _| Err(errors::value_too_large(20, 16).into()));
     let server = Server::with_put(put).await;
     let error = put_at(&[&server.endpoint]).await.unwrap_err();
     assert_eq!(error.reason(), Some(Reason::ValueTooLarge));
@@ -353,7 +350,7 @@ async fn stale_reads_use_the_configured_endpoints() {
 
 #[tokio::test]
 async fn stale_reads_avoid_a_member_that_is_not_ready() {
-    let not_ready = Server::with_get(respond(|_, _| Err(errors::in_minority("n1")))).await;
+    let not_ready = Server::with_get(respond(|_, _| Err(errors::in_minority("n1").into()))).await;
     let ready = Server::with_get(respond(|_, _| Ok(value("v")))).await;
     let client = client(&[&not_ready.endpoint, &ready.endpoint]);
     for _ in 0..100 {

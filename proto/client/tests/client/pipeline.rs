@@ -192,7 +192,7 @@ async fn failed_operation_follows_the_leader_hint_and_keeps_the_stream() {
     let follower = Server::start(piped(move |_, request| {
         let endpoint = hint.clone();
         let status = errors::not_leader("n1", 2, Some(LeaderHint { id: 2, endpoint }));
-        Step::Respond(vec![response(request.id, operation_error(&status))])
+        Step::Respond(vec![response(request.id, operation_error(&status.into()))])
     }))
     .await;
     let client = client(&[&follower.endpoint]);
@@ -206,8 +206,8 @@ async fn failed_operation_follows_the_leader_hint_and_keeps_the_stream() {
 #[tokio::test]
 async fn write_on_a_closed_stream_is_outcome_unknown() {
     for status in [
-        errors::invalid_request("message", "too long"),
-        errors::stopping("n1"),
+        errors::invalid_request("message", "too long").into(),
+        errors::stopping("n1").into(),
         Status::internal("no reason at all"),
     ] {
         let ends = status.clone();
@@ -275,7 +275,7 @@ async fn late_response_reaches_no_other_caller() {
 async fn stopping_server_gets_no_new_requests() {
     let server = Server::start(piped(|nth, request| {
         Step::Respond(vec![match nth {
-            1 => response(request.id, operation_error(&errors::stopping("n1"))),
+            1 => response(request.id, operation_error(&errors::stopping("n1").into())),
             _ => response(request.id, put_done(1)),
         }])
     }))

@@ -124,7 +124,7 @@ async fn revisions_are_not_mixed() {
 async fn expired_scan_has_the_resume_key() {
     let scan = respond(|_, _| {
         let expired = errors::scan_expired("n1", &"a".into());
-        Ok(chunks(vec![chunk(5, &["a"], false), Err(expired)]))
+        Ok(chunks(vec![chunk(5, &["a"], false), Err(expired.into())]))
     });
     let server = Server::with_scan(scan).await;
     let (keys, error) = collect(&client(&server), ScanRequest::default()).await;
@@ -144,7 +144,8 @@ async fn corruption_is_not_retried() {
             "vlog/1",
             9,
             "CRC differs",
-        ))]))
+        )
+        .into())]))
     });
     let server = Server::with_scan(scan).await;
     let (_, error) = collect(&client(&server), ScanRequest::default()).await;
@@ -167,8 +168,9 @@ async fn linearizable_reads_continue_at_the_leader_that_a_corrupt_follower_names
     })
     .await;
     let endpoint = leader.endpoint.clone();
-    let corrupt = errors::data_corrupt("n2", "index", 9, "CRC differs");
-    let corrupt = errors::with_leader(corrupt, Some(LeaderHint { id: 1, endpoint }));
+    let mut corrupt = errors::data_corrupt("n2", "index", 9, "CRC differs");
+    corrupt.leader = Some(LeaderHint { id: 1, endpoint });
+    let corrupt = Status::from(corrupt);
     let in_stream = corrupt.clone();
     let follower = Server::start(Script {
         get: respond(move |_, _| Err(corrupt.clone())),

@@ -154,7 +154,7 @@ async fn a_watch_resumes_after_the_last_update() {
     let call = fixture.accept(6, vec![created(9), events(&[6, 8])]).await;
     assert_eq!(fixture.next().await.unwrap(), (8, vec![6, 8]));
     let no_leader = errors::not_leader("n1", 1, None);
-    call.responses.send(Err(no_leader)).await.unwrap();
+    call.responses.send(Err(no_leader.into())).await.unwrap();
 
     fixture.accept(9, vec![created(9), progress(20)]).await;
     assert_eq!(fixture.next().await.unwrap(), (20, vec![]));
@@ -213,7 +213,7 @@ async fn canceled_watches_are_errors() {
 async fn a_watch_gives_up_after_the_timeout_and_can_continue() {
     let mut fixture = Fixture::new(3).await;
     let start = Instant::now();
-    let error = fixture.fail_all(errors::stopping("n1")).await;
+    let error = fixture.fail_all(errors::stopping("n1").into()).await;
     assert!(start.elapsed() >= PATIENCE);
     assert!(matches!(error, ClientError::Unavailable { .. }), "{error}");
     fixture.accept(3, vec![created(9), events(&[3])]).await;

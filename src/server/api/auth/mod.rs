@@ -4,6 +4,7 @@ mod passwords;
 
 use std::sync::Arc;
 
+use nezha_api::errors::CallError;
 use nezha_api::etcd::*;
 use nezha_api::log::auth_change::Change;
 use nezha_api::log::request::Request;
@@ -13,12 +14,11 @@ use nezha_store::system::auth::{Action, AuthState, Caller, ROOT, User};
 use nezha_store::txn::AuthError;
 use nezha_store::{Store, command};
 use prost::Message;
-use tonic::Status;
 
 use super::kv::KvHandler;
 use crate::gate::auth::Authorizer;
 use crate::gate::call_context::CallContext;
-use crate::gate::refusal::{auth_status, refusal_status};
+use crate::gate::refusal::{auth_error, refusal_error};
 use crate::memory::{Admitted, Purpose, Reply};
 use crate::node_state::NodeState;
 use passwords::Passwords;
@@ -128,9 +128,9 @@ impl AuthHandler {
         Ok(AuthUserChangePasswordResponse { header }.into())
     }
 
-    async fn propose(&self, change: Change, call: CallContext) -> Result<Option<ResponseHeader>, Status> {
+    async fn propose(&self, change: Change, call: CallContext) -> Result<Option<ResponseHeader>, CallError> {
         let command = command::request_of(call.caller, Request::Auth(AuthChange { change: Some(change) }));
-        let result = self.kv.write(command, call).await?.map_err(refusal_status)?;
+        let result = self.kv.write(command, call).await?.map_err(refusal_error)?;
         Ok(Some(self.node.etcd_header(result.revision)))
     }
 
@@ -155,8 +155,8 @@ impl AuthHandler {
                 .settings
                 .token_key
                 .clone()
-                .ok_or_else(|| auth_status(AuthError::Disabled))?;
-            Ok::<_, Status>((user.unwrap_or_default(), key, state.settings.revision))
+                .ok_or_else(|| auth_error(AuthError::Disabled))?;
+            Ok::<_, CallError>((user.unwrap_or_default(), key, state.settings.revision))
         };
         let (verified, ..) = read()?;
         let is_correct = self
@@ -167,7 +167,7 @@ impl AuthHandler {
         let (user, key, login_revision) = read()?;
         if !is_correct || user != verified {
             // A member that lags may not have this password yet.
-            return caught_up.and(Err(auth_status(AuthError::LoginFailed)));
+            return caught_up.and(Err(auth_error(AuthError::LoginFailed)));
         }
         let caller = Caller {
             user_id: user.0,
@@ -260,7 +260,7 @@ impl AuthHandler {
             .etcd_header(self.node.wait_readable(false, &call).await?);
         // Waits while memory is short. The size is known only after the read.
         let permit = call.account.acquire(Purpose::Response, 1, call.deadline).await?;
-        let response = read(Some(header), &self.store.auth().state()).map_err(auth_status)?;
+        let response = read(Some(header), &self.store.auth().state()).map_err(auth_error)?;
         permit.resize(response.encoded_len() as u64);
         Ok(Admitted(response, Some(permit)))
     }

@@ -15,18 +15,17 @@ use aws_lc_rs::hmac;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use futures::future::OptionFuture;
 use lru::LruCache;
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::AuthenticateRequest;
 use nezha_api::log::Secret;
 use nezha_store::system::auth::{COST_MAX, NAME_BYTES_MAX};
 use nezha_store::txn::AuthError;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
-use tonic::Status;
 
 use crate::api::keyed_mutex::KeyedMutex;
 use crate::gate::call_context::CallContext;
-use crate::gate::refusal::auth_status;
+use crate::gate::refusal::auth_error;
 use crate::memory::ClientId;
 use crate::platform::Mutex;
 
@@ -81,8 +80,8 @@ impl Drop for DelayedRelease {
     }
 }
 
-fn invalid(text: &'static str) -> Status {
-    auth_status(AuthError::Invalid(text))
+fn invalid(text: &'static str) -> CallError {
+    auth_error(AuthError::Invalid(text))
 }
 
 fn decode_hash(base64: &str) -> Option<String> {
@@ -123,7 +122,7 @@ impl Passwords {
         password: String,
         base64: &str,
         call: &CallContext,
-    ) -> Result<Secret, Status> {
+    ) -> Result<Secret, CallError> {
         let hash = if password.is_empty() && !base64.is_empty() {
             let text = "hashedPassword must be a bcrypt hash with a cost of 4 to 14, in base64";
             decode_hash(base64).ok_or_else(|| invalid(text))?
@@ -154,7 +153,7 @@ impl Passwords {
         login: AuthenticateRequest,
         hash: Secret,
         call: &CallContext,
-    ) -> Result<bool, Status> {
+    ) -> Result<bool, CallError> {
         let (AuthenticateRequest { name, password }, host) = (login, call.account.host());
         // With a short deadline, a client could test whether bcrypt runs, and so whether a user exists.
         let until = Instant::now() + QUEUE_WAIT;
@@ -211,7 +210,7 @@ impl Passwords {
         (host, is_guess): (String, bool),
         until: Instant,
         work: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Status> {
+    ) -> Result<T, CallError> {
         let slots = (
             self.wait(until, self.hosts.lock((host, is_guess))).await?,
             self.wait(
@@ -226,7 +225,7 @@ impl Passwords {
         done.map_err(|_| errors::stopping(&self.node))
     }
 
-    async fn wait<T>(&self, until: Instant, slot: impl Future<Output = T>) -> Result<T, Status> {
+    async fn wait<T>(&self, until: Instant, slot: impl Future<Output = T>) -> Result<T, CallError> {
         let overloaded =
             |_| errors::overloaded(&self.node, "too many passwords wait for bcrypt", FAILURE_DELAY);
         timeout_at(until, slot).await.map_err(overloaded)

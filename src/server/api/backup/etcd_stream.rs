@@ -11,26 +11,26 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use nezha_api::chunks::ChunkEncoder;
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::SnapshotResponse;
 use nezha_etcd_snapshot::{SCHEMA_VERSION, Sorter};
+use nezha_raft::ChunkWriter;
 use nezha_store::txn::Refusal;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
 use tonic::body::Body;
+use tonic::{Code, Status};
 
 use super::etcd_file::{EtcdFile, to_io_error};
 use super::transfer::{IDLE_TIMEOUT, Transfers};
 use crate::api::etcd::convert;
 use crate::gate::call_context::CallContext;
-use crate::gate::refusal::refusal_status;
+use crate::gate::refusal::refusal_error;
 use crate::memory::response_writer::grpc_body;
 use crate::memory::{Account, Permit, Purpose};
 use crate::node_state::NodeState;
 use crate::platform::spawn_isolated;
-use nezha_raft::ChunkWriter;
 
 /// Length of the blob of a response.
 const BLOB_BYTES: usize = 256 << 10;
@@ -44,7 +44,7 @@ const MAJORITY_WAIT: Duration = Duration::from_secs(4);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Starts a snapshot, and returns the body of its response.
-pub(super) async fn start(transfers: Arc<Transfers>, call: CallContext) -> Result<Body, Status> {
+pub(super) async fn start(transfers: Arc<Transfers>, call: CallContext) -> Result<Body, CallError> {
     let slot = timeout_at(call.deadline, call.account.hashes.clone().acquire_owned()).await;
     let what = "other snapshots and hashes of this connection";
     let slot = slot.map_err(|_| errors::timed_out(&transfers.node.name, what))?;
@@ -59,11 +59,11 @@ pub(super) async fn start(transfers: Arc<Transfers>, call: CallContext) -> Resul
     let task = spawn_isolated(async move {
         let end = tokio::select! {
             end = export.send(&queue) => end,
-            status = export.transfers.wait_space_short(&export.sorted_bytes) => Err(status),
+            error = export.transfers.wait_space_short(&export.sorted_bytes) => Err(error),
             () = queue.closed() => Err(export.transfers.aborted("its client has disconnected")),
         };
         drop(slot);
-        end.inspect_err(|status| tracing::warn!(reason = status.message(), "aborted a snapshot for etcd"))
+        end.inspect_err(|error| tracing::warn!(reason = error.message, "aborted a snapshot for etcd"))
     });
     let status = stream::once(task).map(|end| match end {
         Ok(Some(end)) => end.map_or_else(convert, |()| Status::ok("")),
@@ -75,10 +75,10 @@ pub(super) async fn start(transfers: Arc<Transfers>, call: CallContext) -> Resul
 
 /// Waits until this member has all acknowledged writes. As in etcd, a member without a majority continues,
 /// because operators then need its data most.
-async fn catch_up(node: &NodeState, call: &CallContext) -> Result<(), Status> {
+async fn catch_up(node: &NodeState, call: &CallContext) -> Result<(), CallError> {
     let (now, mut attempt) = (Instant::now(), call.clone());
     attempt.deadline = now + call.deadline.saturating_duration_since(now) / 2;
-    while let Err(status) = node.wait_readable(false, &attempt).await {
+    while let Err(error) = node.wait_readable(false, &attempt).await {
         let has_leader = node.leader_info().leader.is_some();
         let is_ready = node.is_ready();
         if is_ready {
@@ -87,7 +87,7 @@ async fn catch_up(node: &NodeState, call: &CallContext) -> Result<(), Status> {
         }
         if Instant::now() >= attempt.deadline.min(now + MAJORITY_WAIT) {
             if has_leader {
-                return Err(status);
+                return Err(error);
             }
             if !is_ready {
                 // It may lack even the users. After NOT_READY, etcdctl would retry for many minutes.
@@ -113,7 +113,7 @@ struct Export {
 
 impl Export {
     /// Starts the thread, and sends all messages. The thread ends if this future is dropped.
-    async fn send(self: &Arc<Self>, queue: &mpsc::Sender<(Bytes, Permit)>) -> Result<(), Status> {
+    async fn send(self: &Arc<Self>, queue: &mpsc::Sender<(Bytes, Permit)>) -> Result<(), CallError> {
         let Self {
             transfers, account, ..
         } = &**self;
@@ -179,8 +179,11 @@ impl Export {
         let view = super_version.index().view().map_err(to_io_error)?;
         if view.is_importing().map_err(to_io_error)? {
             // After UNAVAILABLE, etcdctl would retry for many minutes.
-            let refusal = refusal_status(Refusal::Importing);
-            return Err(io::Error::other(Status::failed_precondition(refusal.message())));
+            let refusal = refusal_error(Refusal::Importing);
+            return Err(io::Error::other(errors::plain(
+                Code::FailedPrecondition,
+                refusal.message,
+            )));
         }
         let before_run = |sorter: &Sorter| {
             if measured.is_closed() {

@@ -7,24 +7,23 @@ mod transfer;
 
 use std::sync::Arc;
 
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use nezha_api::log::BackupProgress;
 use nezha_api::log::request::Request;
 use nezha_api::v1::{
     GetPositionRequest, GetPositionResponse, LogPosition, ReadLogRequest, ReadLogResponse,
     ReadSnapshotRequest, ReadSnapshotResponse, RecordBackupRequest, RecordBackupResponse,
 };
+use nezha_raft::encode_entries;
 use nezha_store::{StoreError, command, log_position};
-use tonic::Status;
 use tonic::body::Body;
 
 use super::kv::KvHandler;
 use crate::gate::call_context::CallContext;
-use crate::gate::refusal::refusal_status;
+use crate::gate::refusal::refusal_error;
 use crate::memory::{Admitted, Purpose, Reply};
 use crate::node_state::NodeState;
 use crate::space::WriteController;
-use nezha_raft::encode_entries;
 use transfer::{CHUNK_BYTES, Transfers};
 
 /// Maximum length of the name of a chain.
@@ -48,7 +47,7 @@ impl BackupHandler {
     }
 
     /// Waits until this member has applied all acknowledged writes. Returns the time before the wait.
-    async fn catch_up(&self, call: &CallContext) -> Result<u64, Status> {
+    async fn catch_up(&self, call: &CallContext) -> Result<u64, CallError> {
         let time_ms = self.node.store.executor().clock_ms();
         self.node.wait_readable(false, call).await.map(|_| time_ms)
     }
@@ -110,7 +109,7 @@ impl BackupHandler {
     }
 
     /// Returns the body of a response with a snapshot file of etcd.
-    pub async fn etcd_snapshot(&self, call: CallContext) -> Result<Body, Status> {
+    pub async fn etcd_snapshot(&self, call: CallContext) -> Result<Body, CallError> {
         etcd_stream::start(self.transfers.clone(), call).await
     }
 
@@ -161,10 +160,7 @@ impl BackupHandler {
         if !request.chain.is_empty() && !self.node.store.backups().has_chain() {
             // Without a history, the log has had no time so far.
             let clock = command::request_of(call.caller, Request::ClockMs(clock_ms));
-            self.kv
-                .write(clock, call.clone())
-                .await?
-                .map_err(refusal_status)?;
+            self.kv.write(clock, call.clone()).await?.map_err(refusal_error)?;
         }
         let progress = BackupProgress {
             chain: request.chain,
@@ -173,7 +169,7 @@ impl BackupHandler {
             clock_ms,
         };
         let command = command::request_of(call.caller, Request::Backup(progress));
-        let result = self.kv.write(command, call).await?.map_err(refusal_status)?;
+        let result = self.kv.write(command, call).await?.map_err(refusal_error)?;
         let header = Some(self.node.header(result.revision));
         Ok(RecordBackupResponse { header }.into())
     }

@@ -10,19 +10,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use nezha_api::v1::{ReadSnapshotRequest, ReadSnapshotResponse};
+use nezha_raft::ChunkWriter;
 use nezha_store::index::AppliedState;
 use nezha_store::{StoreError, export_with_hash};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, sleep_until, timeout};
-use tonic::Status;
 
 use crate::node_state::NodeState;
-use crate::platform::Mutex;
-use crate::platform::spawn_isolated;
+use crate::platform::{Mutex, spawn_isolated};
 use crate::space::WriteController;
-use nezha_raft::ChunkWriter;
 
 /// Length of a response. Each one costs a round trip.
 pub(super) const CHUNK_BYTES: usize = 2 << 20;
@@ -36,7 +34,7 @@ const CHUNK_WAIT: Duration = Duration::from_secs(2);
 const SPACE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The offset of a chunk, and the receiver of the response.
-type ChunkRequest = (u64, oneshot::Sender<Result<ReadSnapshotResponse, Status>>);
+type ChunkRequest = (u64, oneshot::Sender<Result<ReadSnapshotResponse, CallError>>);
 
 /// The running transfers of a member.
 pub(super) struct Transfers {
@@ -60,7 +58,7 @@ impl Transfers {
     }
 
     /// Pins the current state, and returns it with the id of its transfer. Errors: OVERLOADED.
-    pub(super) async fn start(self: &Arc<Self>) -> Result<(u64, AppliedState), Status> {
+    pub(super) async fn start(self: &Arc<Self>) -> Result<(u64, AppliedState), CallError> {
         let slot = self.slots.clone().try_acquire_owned().map_err(|_| {
             let what = format!("{TRANSFERS_MAX} backups are reading snapshots");
             errors::overloaded(&self.node.name, &what, IDLE_TIMEOUT)
@@ -80,11 +78,11 @@ impl Transfers {
             let sorted_bytes = AtomicU64::new(0);
             let end = tokio::select! {
                 end = this.serve(&mut requests, chunks, hash) => end,
-                status = this.wait_space_short(&sorted_bytes) => Err(status),
+                error = this.wait_space_short(&sorted_bytes) => Err(error),
             };
             drop(slot);
-            if let Err(status) = &end {
-                tracing::warn!(reason = status.message(), "aborted the snapshot of a backup");
+            if let Err(error) = &end {
+                tracing::warn!(reason = error.message, "aborted the snapshot of a backup");
             }
             let repeat_end = async {
                 while let Some((_, responder)) = requests.recv().await {
@@ -103,7 +101,7 @@ impl Transfers {
     }
 
     /// Returns a response without its header. Errors: INVALID_STATE, INVALID_REQUEST, DATA_CORRUPT.
-    pub(super) async fn read(&self, request: ReadSnapshotRequest) -> Result<ReadSnapshotResponse, Status> {
+    pub(super) async fn read(&self, request: ReadSnapshotRequest) -> Result<ReadSnapshotResponse, CallError> {
         let unknown = || self.aborted("its client has paused for too long, or the member has restarted");
         let transfer = self
             .by_id
@@ -124,7 +122,7 @@ impl Transfers {
         }
     }
 
-    pub(super) fn aborted(&self, reason: &str) -> Status {
+    pub(super) fn aborted(&self, reason: &str) -> CallError {
         errors::invalid_state(
             &self.node.name,
             &format!("the snapshot was aborted: {reason}"),
@@ -132,7 +130,7 @@ impl Transfers {
         )
     }
 
-    pub(super) fn export_error(&self, error: io::Error) -> Status {
+    pub(super) fn export_error(&self, error: io::Error) -> CallError {
         match error.downcast::<StoreError>() {
             Ok(error) => self.node.local_store_error(&error),
             Err(error) => error
@@ -147,7 +145,7 @@ impl Transfers {
         requests: &mut mpsc::Receiver<ChunkRequest>,
         mut chunks: mpsc::Receiver<io::Result<Bytes>>,
         mut hash: oneshot::Receiver<io::Result<Bytes>>,
-    ) -> Result<ReadSnapshotResponse, Status> {
+    ) -> Result<ReadSnapshotResponse, CallError> {
         let mut limiter = self.node.raft.catch_up_limiter().clone();
         // The client requests this response again after a lost connection.
         let (mut last, mut last_offset) = (ReadSnapshotResponse::default(), 0);
@@ -185,7 +183,7 @@ impl Transfers {
     }
 
     /// Checks that a temporary file of `bytes` bytes is not larger than the space that remains for writes.
-    pub(super) fn check_sort_space(&self, bytes: u64) -> Result<(), Status> {
+    pub(super) fn check_sort_space(&self, bytes: u64) -> Result<(), CallError> {
         let available = self.write_controller.current_space().disk.available_bytes();
         if bytes <= available {
             return Ok(());
@@ -198,11 +196,11 @@ impl Transfers {
 
     /// Waits until the obsolete files that readers pin, or a temporary file of `sorted_bytes` bytes, could
     /// soon delay writes. Returns the error for the client.
-    pub(super) async fn wait_space_short(&self, sorted_bytes: &AtomicU64) -> Status {
+    pub(super) async fn wait_space_short(&self, sorted_bytes: &AtomicU64) -> CallError {
         loop {
             sleep(SPACE_INTERVAL).await;
-            if let Err(status) = self.check_sort_space(sorted_bytes.load(Ordering::Relaxed)) {
-                return status;
+            if let Err(error) = self.check_sort_space(sorted_bytes.load(Ordering::Relaxed)) {
+                return error;
             }
             let store = self.node.store.clone();
             let pinned = self

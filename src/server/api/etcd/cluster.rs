@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
-use nezha_api::errors::{self, ApiError, Reason};
+use nezha_api::errors::{self, CallError, Reason};
 use nezha_api::etcd::{
     Member, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse, MemberPromoteRequest,
     MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest,
     MemberUpdateResponse,
 };
 use nezha_api::peer::Promotion;
-use tonic::Status;
+use nezha_raft::{MemberInfo, NodeId, RaftHandle, addr_problem};
 
 use crate::api::cluster::check_remove;
 use crate::gate::call_context::CallContext;
@@ -17,8 +17,6 @@ use crate::membership::changes::{MemberChanges, check_peer_addr};
 use crate::memory::{Admitted, Reply};
 use crate::node_state::NodeState;
 use crate::tasks::Tasks;
-use nezha_raft::addr_problem;
-use nezha_raft::{MemberInfo, NodeId, RaftHandle};
 
 /// Implements `Cluster`.
 pub struct EtcdCluster {
@@ -149,7 +147,7 @@ impl EtcdCluster {
     }
 
     /// Returns the member `id`, and all others.
-    async fn find(&self, id: NodeId, call: &CallContext) -> Result<(MemberInfo, Vec<MemberInfo>), Status> {
+    async fn find(&self, id: NodeId, call: &CallContext) -> Result<(MemberInfo, Vec<MemberInfo>), CallError> {
         let mut members = self.changes.agreed_members(call.deadline).await?;
         let position = members.iter().position(|member| member.id == id);
         let position = position.ok_or_else(|| refused(Reason::MemberNotFound, "member not found"))?;
@@ -192,7 +190,7 @@ fn is_learner(member: &MemberInfo) -> bool {
 }
 
 /// Returns the address in the first URL, because a member has one peer address.
-fn peer_addr(urls: &[String]) -> Result<String, Status> {
+fn peer_addr(urls: &[String]) -> Result<String, CallError> {
     match urls.first().and_then(|url| url.trim().split_once("://")) {
         Some(("http" | "https", addr)) if addr_problem(addr, false).is_none() => Ok(addr.to_owned()),
         _ => Err(refused(Reason::InvalidRequest, "given member URLs are invalid")),
@@ -200,14 +198,13 @@ fn peer_addr(urls: &[String]) -> Result<String, Status> {
 }
 
 /// Returns an error with a text of etcd. A follower passes on only errors that have a reason.
-fn refused(reason: Reason, text: &str) -> Status {
+fn refused(reason: Reason, text: &str) -> CallError {
     errors::refused(reason, &format!("etcdserver: {text}"))
 }
 
 /// Converts the refusal of a change to that of etcd, and logs the details, which etcd's texts lack.
-fn convert_refusal(status: Status) -> Status {
+fn convert_refusal(error: CallError) -> CallError {
     use Reason::{InvalidState, LimitExceeded, MemberExists, NotReady};
-    let error = ApiError::from_status(&status);
     let (reason, text) = match error.reason {
         Some(MemberExists) => (InvalidState, "Peer URLs already exists"),
         Some(LimitExceeded) => (InvalidState, "too many learner members in cluster"),
@@ -217,7 +214,7 @@ fn convert_refusal(status: Status) -> Status {
         ),
         // The gate repeats the call for a moment after this reason, so that concurrent changes succeed.
         Some(InvalidState) => (NotReady, "unhealthy cluster"),
-        _ => return status,
+        _ => return error,
     };
     tracing::warn!(reason = error.message, "membership change refused");
     refused(reason, text)

@@ -10,20 +10,18 @@ use nezha_api::etcd::{
 };
 use nezha_api::log::request::Request as LogRequest;
 use nezha_api::{errors, v1};
+use nezha_raft::{AdminError, RaftHandle, ServerState};
+use nezha_store::{Store, command};
 use tonic::Code;
 
 use super::VERSION;
-use super::errors::error;
+use super::errors::with_etcd_text;
 use crate::api::kv::KvHandler;
 use crate::api::maintenance::MaintenanceHandler;
 use crate::gate::call_context::CallContext;
-use crate::gate::refusal::refusal_status;
+use crate::gate::refusal::refusal_error;
 use crate::memory::{Admitted, Reply};
 use crate::node_state::NodeState;
-use nezha_raft::RaftHandle;
-use nezha_raft::{AdminError, ServerState};
-use nezha_store::Store;
-use nezha_store::command;
 
 /// Implements `Maintenance`.
 pub struct EtcdMaintenance {
@@ -72,7 +70,7 @@ impl EtcdMaintenance {
             AlarmAction::Deactivate if !active.contains(&alarm) => Vec::new(),
             AlarmAction::Activate | AlarmAction::Deactivate => {
                 let command = command::request_of(call.caller, LogRequest::Alarm(request));
-                self.kv.write(command, call).await?.map_err(refusal_status)?;
+                self.kv.write(command, call).await?.map_err(refusal_error)?;
                 tracing::warn!(
                     action = action.as_str_name(),
                     alarm = alarm_type.as_str_name(),
@@ -178,12 +176,12 @@ impl EtcdMaintenance {
         let target = request.target_id;
         match self.raft.transfer_leader(Some(target)).await {
             Ok(_) => Ok(Admitted::from(MoveLeaderResponse::default())),
-            Err(AdminError::NotLeader { .. }) => Err(error(Code::FailedPrecondition, "not leader")),
+            Err(AdminError::NotLeader { .. }) => Err(with_etcd_text(Code::FailedPrecondition, "not leader")),
             Err(AdminError::Refused { reason, .. }) => {
                 tracing::info!(reason, "refused to transfer leadership");
-                Err(error(Code::FailedPrecondition, "bad leader transferee"))
+                Err(with_etcd_text(Code::FailedPrecondition, "bad leader transferee"))
             }
-            Err(AdminError::Unknown { .. }) => Err(error(Code::Unavailable, "request timed out")),
+            Err(AdminError::Unknown { .. }) => Err(with_etcd_text(Code::Unavailable, "request timed out")),
         }
     }
 }

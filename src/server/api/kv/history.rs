@@ -3,23 +3,22 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use nezha_api::errors::{self, Reason};
+use nezha_api::errors::{self, CallError, Reason};
 use nezha_api::etcd::{CompactionRequest, CompactionResponse};
 use nezha_api::log::request::Request;
 use nezha_api::v1::{
     self, GetRequest, RevisionAtRequest, RevisionAtResponse, VersionsRequest, VersionsResponse,
 };
-use tonic::Status;
-
-use super::read::{KeyRead, metadata};
-use super::{KvHandler, validate};
-use crate::gate::call_context::CallContext;
-use crate::gate::refusal::refusal_status;
-use crate::memory::{Admitted, Purpose, Reply, UNCOUNTED_BYTES_MAX};
 use nezha_store::history::{HistoryReader, KeyVersion};
 use nezha_store::index::{IndexError, IndexView};
 use nezha_store::txn::check_revision;
 use nezha_store::{SuperVersion, command};
+
+use super::read::{KeyRead, metadata};
+use super::{KvHandler, validate};
+use crate::gate::call_context::CallContext;
+use crate::gate::refusal::refusal_error;
+use crate::memory::{Admitted, Purpose, Reply, UNCOUNTED_BYTES_MAX};
 
 /// Maximum number of versions in a response, and their memory in bytes.
 const VERSIONS_MAX: usize = 256;
@@ -27,7 +26,11 @@ const VERSIONS_BYTES: u64 = 32 << 10;
 
 impl KvHandler {
     /// Reads one key at the revision of the request.
-    pub(super) async fn get_past(&self, request: GetRequest, call: &CallContext) -> Result<KeyRead, Status> {
+    pub(super) async fn get_past(
+        &self,
+        request: GetRequest,
+        call: &CallContext,
+    ) -> Result<KeyRead, CallError> {
         let (key, revision) = (request.key.clone(), request.revision);
         let read = self.read_at(revision, call, move |view, revision| {
             HistoryReader::new(view).get(&key, revision)
@@ -98,7 +101,7 @@ impl KvHandler {
         call: CallContext,
     ) -> Reply<CompactionResponse> {
         let command = command::request_of(call.caller, Request::Compact(request.revision));
-        let result = self.write(command, call).await?.map_err(refusal_status)?;
+        let result = self.write(command, call).await?.map_err(refusal_error)?;
         tracing::info!(revision = request.revision, "history compacted on request");
         Ok(CompactionResponse {
             header: Some(self.node.etcd_header(result.revision)),
@@ -113,7 +116,7 @@ impl KvHandler {
         revision: u64,
         call: &CallContext,
         read: impl FnOnce(&dyn IndexView, u64) -> Result<T, IndexError> + Send + 'static,
-    ) -> Result<(Arc<SuperVersion>, T), Status> {
+    ) -> Result<(Arc<SuperVersion>, T), CallError> {
         self.node.check_applied(revision)?;
         let (super_version, node) = (self.store.super_version(), self.node.clone());
         let read = self.on_reader(call, move || {
@@ -121,7 +124,7 @@ impl KvHandler {
             let result = super_version.index().with_view(|view| {
                 read(
                     view,
-                    check_revision(revision, view.state()).map_err(refusal_status)?,
+                    check_revision(revision, view.state()).map_err(refusal_error)?,
                 )
                 .map_err(failed)
             });
@@ -141,7 +144,7 @@ fn version_message(version: &KeyVersion) -> v1::KeyVersion {
 }
 
 /// Returns the error for a time before `start_ms`, the start of the history; `None` if it is off.
-fn time_too_early(start_ms: Option<u64>) -> Status {
+fn time_too_early(start_ms: Option<u64>) -> CallError {
     let text = match start_ms.map(Duration::from_millis) {
         Some(start) => format!(
             "time too early: the history starts at {}; use a later time. To keep more, see \

@@ -3,17 +3,16 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nezha_api::errors::{self, Reason};
+use nezha_api::errors::{self, CallError, Reason};
 use nezha_api::import::KeysHash;
 use nezha_api::v1::{ImportRequest, ImportResponse, ImportStep};
 use nezha_store::system::auth::{COST_MAX, check_import};
 use nezha_store::{StoreError, SuperVersion, command};
 use nezha_vlog::format::BODY_LEN_MAX;
-use tonic::Status;
 
 use super::{KvHandler, validate};
 use crate::gate::call_context::CallContext;
-use crate::gate::refusal::refusal_status;
+use crate::gate::refusal::refusal_error;
 use crate::memory::Reply;
 use crate::tasks::lease_expiry::TTL_MAX;
 
@@ -41,7 +40,7 @@ impl KvHandler {
             "keys",
             "exceed 64 MiB; use several steps",
         )?;
-        let result = self.write(command, call.clone()).await?.map_err(refusal_status)?;
+        let result = self.write(command, call.clone()).await?.map_err(refusal_error)?;
         let discarding = self.store.import_state().is_discarding;
         match step {
             ImportStep::Begin if !discarding => tracing::info!(id, "import started, rejecting other clients"),
@@ -60,7 +59,7 @@ impl KvHandler {
         .into())
     }
 
-    fn validate_import(&self, request: &ImportRequest, leases_max: u64) -> Result<(), Status> {
+    fn validate_import(&self, request: &ImportRequest, leases_max: u64) -> Result<(), CallError> {
         require(request.id != 0, "id", "must not be 0")?;
         require(request.step() != ImportStep::Unspecified, "step", "is unknown")?;
         validate_revision(request.revision)?;
@@ -105,11 +104,11 @@ impl KvHandler {
     }
 }
 
-pub(super) fn validate_revision(revision: u64) -> Result<(), Status> {
+pub(super) fn validate_revision(revision: u64) -> Result<(), CallError> {
     require(revision <= NUMBER_MAX as u64, "revision", "exceeds 2^52")
 }
 
-fn require(condition: bool, field: &str, problem: &str) -> Result<(), Status> {
+fn require(condition: bool, field: &str, problem: &str) -> Result<(), CallError> {
     condition
         .then_some(())
         .ok_or_else(|| errors::invalid_request(field, problem))

@@ -16,25 +16,22 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::AlarmType;
+use nezha_raft::RaftHandle;
+use nezha_store::txn::Refusal;
+use nezha_store::{PendingWrite, Store, WriteKind};
 use nezha_vlog::Command;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
-use tonic::Status;
 
 use crate::config::Config;
 use crate::gate::call_context::CallContext;
-use crate::gate::refusal::refusal_status;
+use crate::gate::refusal::refusal_error;
 use crate::memory::Slots;
 use crate::node_state::NodeState;
 use crate::platform::Mutex;
 use crate::space::{WriteController, WriteStallCause};
-use nezha_raft::RaftHandle;
-use nezha_store::Store;
-use nezha_store::txn::Refusal;
-use nezha_store::{PendingWrite, WriteKind};
-
 use index_lookups::IndexLookups;
 use key_holds::KeyHolds;
 pub use read::{KeyRead, TryRead};
@@ -145,9 +142,9 @@ impl KvHandler {
 
     /// Returns why a put would fail now: an import, a write stall or an alarm. A lack of space precedes
     /// corruption, because health checks report corruption separately.
-    pub fn write_error(&self) -> Option<Status> {
-        if let Err(status) = self.node.check_not_importing() {
-            return Some(status);
+    pub fn write_error(&self) -> Option<CallError> {
+        if let Err(error) = self.node.check_not_importing() {
+            return Some(error);
         }
         if let Some(cause) = self.write_controller.write_stall_cause() {
             return Some(self.no_space(cause));
@@ -156,7 +153,7 @@ impl KvHandler {
         let alarm = [AlarmType::Nospace, AlarmType::Corrupt]
             .into_iter()
             .find(|alarm| alarms.has(*alarm))?;
-        Some(refusal_status(Refusal::Alarm(alarm)))
+        Some(refusal_error(Refusal::Alarm(alarm)))
     }
 
     /// Whether writes are rejected now for lack of space.
@@ -168,10 +165,10 @@ impl KvHandler {
     ///
     /// Errors: WRITE_STALLED or NO_SPACE (proposed=false) if this takes longer than the maximum wait for
     /// admission; the error of an active alarm.
-    async fn space_for(&self, command: &Command, call: &CallContext) -> Result<PendingWrite, Status> {
+    async fn space_for(&self, command: &Command, call: &CallContext) -> Result<PendingWrite, CallError> {
         if command.has_puts() {
             // Apply would refuse the write, but its values would still fill the log.
-            self.store.alarms().check(true).map_err(refusal_status)?;
+            self.store.alarms().check(true).map_err(refusal_error)?;
         }
         let until = self.admission_deadline(call);
         let admitted = self
@@ -187,7 +184,7 @@ impl KvHandler {
             .admits_now(command.size(), write_kind(command))
     }
 
-    fn no_space(&self, cause: WriteStallCause) -> Status {
+    fn no_space(&self, cause: WriteStallCause) -> CallError {
         let own = &self.node.name;
         match cause {
             WriteStallCause::Disk {

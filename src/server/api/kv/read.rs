@@ -3,16 +3,15 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use nezha_api::v1::{GetRequest, GetResponse, KeyMetadata};
+use nezha_store::SuperVersion;
+use nezha_store::index::IndexEntry;
 use tokio::time::Instant;
-use tonic::Status;
 
 use super::{KvHandler, validate};
 use crate::gate::call_context::CallContext;
 use crate::memory::{Account, Admitted, Permit, Purpose, READERS_MAX, Reply, UNCOUNTED_BYTES_MAX};
-use nezha_store::SuperVersion;
-use nezha_store::index::IndexEntry;
 
 /// Returns the metadata of a key.
 pub fn metadata(entry: &IndexEntry) -> KeyMetadata {
@@ -108,7 +107,7 @@ impl KvHandler {
         revision: u64,
         uncounted_bytes_max: u64,
         account: &Account,
-    ) -> Result<TryRead, Status> {
+    ) -> Result<TryRead, CallError> {
         let in_memory = super_version.index().try_get(&request.key);
         let Some(found) = in_memory.map_err(|e| self.node.store_error(&e.into()))? else {
             return Ok(TryRead::Blocked(None));
@@ -144,7 +143,7 @@ impl KvHandler {
         revision: u64,
         uncounted_bytes_max: u64,
         call: &CallContext,
-    ) -> Result<KeyRead, Status> {
+    ) -> Result<KeyRead, CallError> {
         let found = match found {
             Some(found) => Some(found),
             None => self.look_up(request.key.clone(), call).await?,
@@ -181,7 +180,7 @@ impl KvHandler {
         &self,
         key: Bytes,
         call: &CallContext,
-    ) -> Result<Option<(Arc<SuperVersion>, IndexEntry)>, Status> {
+    ) -> Result<Option<(Arc<SuperVersion>, IndexEntry)>, CallError> {
         let found = tokio::time::timeout_at(call.deadline, self.index_lookups.get(key)).await;
         match found {
             Ok(Ok(found)) => found.map_err(|error| self.node.store_error(&error)),
@@ -196,7 +195,7 @@ impl KvHandler {
         &self,
         call: &CallContext,
         read: impl FnOnce(&dyn Fn() -> bool) -> T + Send + 'static,
-    ) -> Result<T, Status> {
+    ) -> Result<T, CallError> {
         let caller = Arc::new(());
         let waiting = Arc::downgrade(&caller);
         let read = self.on_reader(call, move || read(&|| waiting.strong_count() == 0));
@@ -209,7 +208,7 @@ impl KvHandler {
         &self,
         call: &CallContext,
         read: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, Status> {
+    ) -> Result<T, CallError> {
         let slots = async {
             let readers = self.slots(call).readers;
             let own = readers.clone().acquire_owned().await;

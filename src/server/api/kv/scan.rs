@@ -14,9 +14,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use nezha_api::errors;
+use nezha_api::chunks::{COPIED_BYTES_MAX, ChunkEncoder};
+use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::RangeRequest;
 use nezha_api::v1::{ResponseHeader, Row, ScanRequest, ScanResponse};
+use nezha_store::history::HistoryReader;
+use nezha_store::index::{IndexEntry, IndexError, IndexView, ScanRange};
+use nezha_store::txn::{CountCache, RangeError, check_revision, key_range};
+use nezha_store::{StoreError, SuperVersion, ValueReader};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
@@ -28,14 +33,9 @@ use super::read::metadata;
 use super::{KvHandler, validate};
 use crate::gate::call_context::CallContext;
 use crate::gate::key_ranges::scan_range;
-use crate::gate::refusal::refusal_status;
+use crate::gate::refusal::refusal_error;
 use crate::memory::response_writer::grpc_body;
 use crate::memory::{Account, Permit, Purpose};
-use nezha_api::chunks::{COPIED_BYTES_MAX, ChunkEncoder};
-use nezha_store::history::HistoryReader;
-use nezha_store::index::{IndexEntry, IndexError, IndexView, ScanRange};
-use nezha_store::txn::{CountCache, RangeError, check_revision, key_range};
-use nezha_store::{StoreError, SuperVersion, ValueReader};
 
 #[cfg(feature = "testing")]
 mod planted_bugs;
@@ -67,7 +67,7 @@ enum Stop {
     /// The client has disconnected.
     Disconnected,
     /// The client receives this error.
-    Failed(Box<Status>),
+    Failed(CallError),
     /// A limit of the request is reached, and more rows exist.
     More,
 }
@@ -76,7 +76,7 @@ impl KvHandler {
     /// Starts a scan, and returns the body of its response.
     ///
     /// Errors: OVERLOADED if there is no memory for it.
-    pub async fn scan(self: &Arc<Self>, request: ScanRequest, call: CallContext) -> Result<Body, Status> {
+    pub async fn scan(self: &Arc<Self>, request: ScanRequest, call: CallContext) -> Result<Body, CallError> {
         let range = scan_range(&request)?;
         let is_stale = validate::is_stale(request.consistency)?;
         self.node.read_point(is_stale, &call).await?;
@@ -92,7 +92,7 @@ impl KvHandler {
         request: RangeRequest,
         counts: Arc<CountCache>,
         call: CallContext,
-    ) -> Result<Body, Status> {
+    ) -> Result<Body, CallError> {
         let range = key_range(&request.key, &request.range_end);
         let options = ScanRequest {
             revision: request.revision.cast_unsigned(),
@@ -145,9 +145,9 @@ impl KvHandler {
             permits: Vec::new(),
         };
         self.store.executor().spawn_detached(move || {
-            let status = scan.run(&super_version, &range);
+            let error = scan.run(&super_version, &range);
             drop((super_version, slot));
-            let _ = ended.send(status);
+            let _ = ended.send(error);
         });
         response_body(chunks, end)
     }
@@ -165,9 +165,9 @@ fn limit(stated: u64) -> u64 {
 /// Returns a body with the chunks, followed by the status.
 fn response_body(chunks: mpsc::Receiver<Vec<Part>>, end: oneshot::Receiver<Status>) -> Body {
     let parts = ReceiverStream::new(chunks).flat_map(stream::iter);
-    let status = stream::once(end)
+    let error = stream::once(end)
         .map(|end| Err(end.unwrap_or_else(|_| Status::internal("the thread of the scan failed"))));
-    grpc_body(parts.map(|part| Ok(Bytes::from_owner(part))).chain(status))
+    grpc_body(parts.map(|part| Ok(Bytes::from_owner(part))).chain(error))
 }
 
 /// State of a scan on its thread.
@@ -207,7 +207,7 @@ impl RunningScan {
             (Ok(()), Some(why)) => Err(why),
         };
         match end {
-            Err(Stop::Failed(status)) => *status,
+            Err(Stop::Failed(error)) => error.into(),
             _ => Status::ok(""),
         }
     }
@@ -224,7 +224,7 @@ impl RunningScan {
             let revision = match check_revision(self.revision, view.state()) {
                 Ok(revision) => revision,
                 Err(refusal) => {
-                    stop = Some(Stop::Failed(Box::new(refusal_status(refusal))));
+                    stop = Some(Stop::Failed(refusal_error(refusal)));
                     return Ok(());
                 }
             };
@@ -352,7 +352,7 @@ impl RunningScan {
     }
 
     fn failed(&self, error: &StoreError) -> Stop {
-        Stop::Failed(Box::new(self.kv.node.store_error(error)))
+        Stop::Failed(self.kv.node.store_error(error))
     }
 
     /// Waits for memory, until the scan expires. A scan that has sent rows cannot be rejected as overloaded.
@@ -419,6 +419,6 @@ impl RunningScan {
 
     /// Returns the error for an expired scan. A new scan can resume after the last sent key.
     fn expired(&self) -> Stop {
-        Stop::Failed(Box::new(errors::scan_expired(&self.kv.node.name, &self.sent_key)))
+        Stop::Failed(errors::scan_expired(&self.kv.node.name, &self.sent_key))
     }
 }

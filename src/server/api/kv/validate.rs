@@ -1,14 +1,12 @@
 //! Validates requests. Errors name the field, its value and the limit.
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use nezha_api::v1::{Consistency, GetRequest, Precondition, precondition};
-use tonic::Status;
-
 use nezha_store::KEY_BYTES_MAX;
 
 /// Checks the length of a key: 1 byte to [`KEY_BYTES_MAX`].
-pub fn key(key: &[u8]) -> Result<(), Status> {
+pub fn key(key: &[u8]) -> Result<(), CallError> {
     if key.is_empty() {
         return Err(errors::key_empty());
     }
@@ -19,7 +17,7 @@ pub fn key(key: &[u8]) -> Result<(), Status> {
 }
 
 /// Checks the length of a value.
-pub fn value(value: &[u8], value_bytes_max: u64) -> Result<(), Status> {
+pub fn value(value: &[u8], value_bytes_max: u64) -> Result<(), CallError> {
     if value.len() as u64 > value_bytes_max {
         return Err(errors::value_too_large(value.len(), value_bytes_max as usize));
     }
@@ -27,7 +25,7 @@ pub fn value(value: &[u8], value_bytes_max: u64) -> Result<(), Status> {
 }
 
 /// Returns the `mod_revision` that a precondition requires; 0 if the key must not exist.
-pub fn precondition(wire: Option<&Precondition>) -> Result<Option<u64>, Status> {
+pub fn precondition(wire: Option<&Precondition>) -> Result<Option<u64>, CallError> {
     let Some(wire) = wire else {
         return Ok(None);
     };
@@ -50,7 +48,7 @@ pub fn precondition(wire: Option<&Precondition>) -> Result<Option<u64>, Status> 
 }
 
 /// Returns whether a consistency level allows stale reads.
-pub fn is_stale(consistency: i32) -> Result<bool, Status> {
+pub fn is_stale(consistency: i32) -> Result<bool, CallError> {
     match Consistency::try_from(consistency) {
         Ok(Consistency::Unspecified | Consistency::Linearizable) => Ok(false),
         Ok(Consistency::Stale) => Ok(true),
@@ -62,7 +60,7 @@ pub fn is_stale(consistency: i32) -> Result<bool, Status> {
 }
 
 /// Validates a Get, and returns whether it allows stale reads.
-pub fn get(request: &GetRequest) -> Result<bool, Status> {
+pub fn get(request: &GetRequest) -> Result<bool, CallError> {
     key(&request.key)?;
     is_stale(request.consistency)
 }

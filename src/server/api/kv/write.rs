@@ -3,23 +3,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use nezha_api::v1::{DeleteRequest, DeleteResponse, PutRequest, PutResponse, ResponseHeader};
+use nezha_raft::WriteError;
+use nezha_store::ApplyResult;
+use nezha_store::command::{self, WriteResult};
+use nezha_store::txn::CommandResult;
 use nezha_vlog::Command;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio::time::timeout_at;
-use tonic::Status;
 
 use super::{KvHandler, validate};
 use crate::gate::call_context::CallContext;
-use crate::gate::refusal::refusal_status;
+use crate::gate::refusal::refusal_error;
 use crate::memory::{PROPOSED_BYTES_MAX, RANGE_WRITES_MAX, Reply};
 use crate::metrics::{PROPOSALS_FAILED, PROPOSALS_PENDING};
-use nezha_raft::WriteError;
-use nezha_store::ApplyResult;
-use nezha_store::command;
-use nezha_store::command::WriteResult;
-use nezha_store::txn::CommandResult;
 
 /// Added to the size of each proposal, in bytes.
 const PROPOSAL_OVERHEAD_BYTES: u64 = 1 << 10;
@@ -52,7 +50,7 @@ pub fn delete_response(header: Option<ResponseHeader>, result: &CommandResult) -
 impl KvHandler {
     /// Validates a put and returns its command. Drops the request: two copies of a large value would exceed
     /// the budget.
-    pub fn put_command(&self, put: PutRequest, call: &CallContext) -> Result<Command, Status> {
+    pub fn put_command(&self, put: PutRequest, call: &CallContext) -> Result<Command, CallError> {
         validate::key(&put.key)?;
         validate::value(&put.value, self.limits.value_bytes_max)?;
         let precondition = validate::precondition(put.precondition.as_ref())?;
@@ -66,7 +64,7 @@ impl KvHandler {
     }
 
     /// Validates a delete and returns its command.
-    pub fn delete_command(&self, delete: DeleteRequest, call: &CallContext) -> Result<Command, Status> {
+    pub fn delete_command(&self, delete: DeleteRequest, call: &CallContext) -> Result<Command, CallError> {
         validate::key(&delete.key)?;
         let precondition = validate::precondition(delete.precondition.as_ref())?;
         Ok(command::delete(call.caller, &delete.key, precondition))
@@ -75,14 +73,14 @@ impl KvHandler {
     /// Writes one key.
     pub async fn put(self: &Arc<Self>, put: PutRequest, call: CallContext) -> Reply<PutResponse> {
         let command = self.put_command(put, &call)?;
-        let result = self.write(command, call).await?.map_err(refusal_status)?;
+        let result = self.write(command, call).await?.map_err(refusal_error)?;
         Ok(put_response(Some(self.node.header(result.revision)), &result).into())
     }
 
     /// Deletes one key.
     pub async fn delete(self: &Arc<Self>, delete: DeleteRequest, call: CallContext) -> Reply<DeleteResponse> {
         let command = self.delete_command(delete, &call)?;
-        let result = self.write(command, call).await?.map_err(refusal_status)?;
+        let result = self.write(command, call).await?.map_err(refusal_error)?;
         Ok(delete_response(Some(self.node.header(result.revision)), &result).into())
     }
 
@@ -95,15 +93,15 @@ impl KvHandler {
         self: Arc<Self>,
         command: Command,
         call: CallContext,
-        done: impl FnOnce(Result<ApplyResult, Status>) + Send + 'static,
+        done: impl FnOnce(Result<ApplyResult, CallError>) + Send + 'static,
     ) {
         let disk_space = match self.space_for(&command, &call).await {
             Ok(pending) => pending,
-            Err(status) => return done(Err(status)),
+            Err(error) => return done(Err(error)),
         };
         let window = match self.admit_proposal(&command, &call).await {
             Ok(window) => window,
-            Err(status) => return done(Err(status)),
+            Err(error) => return done(Err(error)),
         };
         if !call.holds_keys {
             self.key_holds.wait(&command).await;
@@ -128,7 +126,7 @@ impl KvHandler {
 
     /// Waits until `call` may propose a command for which apply reads many keys. A range has a `cost` of 1.
     /// Errors: TIMED_OUT.
-    pub async fn admit_range_write(&self, cost: usize, call: &mut CallContext) -> Result<(), Status> {
+    pub async fn admit_range_write(&self, cost: usize, call: &mut CallContext) -> Result<(), CallError> {
         let slots = self
             .slots(call)
             .range_writes
@@ -147,7 +145,7 @@ impl KvHandler {
         &self,
         command: &Command,
         call: &CallContext,
-    ) -> Result<[OwnedSemaphorePermit; 2], Status> {
+    ) -> Result<[OwnedSemaphorePermit; 2], CallError> {
         let limit = self.limits.values_bytes_max;
         let bytes = (command.size() + PROPOSAL_OVERHEAD_BYTES).min(limit) as u32;
         let (own, own_bytes) = (&call.account.proposals, bytes.min(PROPOSED_BYTES_MAX));
@@ -168,7 +166,11 @@ impl KvHandler {
     }
 
     /// Proposes `command`, and waits for the result until the deadline of the call.
-    pub async fn write(self: &Arc<Self>, command: Command, call: CallContext) -> Result<ApplyResult, Status> {
+    pub async fn write(
+        self: &Arc<Self>,
+        command: Command,
+        call: CallContext,
+    ) -> Result<ApplyResult, CallError> {
         self.write_then(command, call, |_| {}).await
     }
 
@@ -179,7 +181,7 @@ impl KvHandler {
         command: Command,
         call: CallContext,
         applied: impl FnOnce(&CommandResult) + Send + 'static,
-    ) -> Result<ApplyResult, Status> {
+    ) -> Result<ApplyResult, CallError> {
         let (tx, rx) = oneshot::channel();
         let deadline = call.deadline;
         let done = move |result| {
@@ -200,7 +202,7 @@ impl KvHandler {
     }
 
     /// Converts an error of Raft to the error for the client.
-    fn proposal_error(&self, error: WriteError) -> Status {
+    fn proposal_error(&self, error: WriteError) -> CallError {
         match error {
             WriteError::NotLeader { leader } => self.node.redirect(leader),
             WriteError::Unknown { reason } => errors::outcome_unknown(&self.node.name, &reason),

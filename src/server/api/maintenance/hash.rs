@@ -4,18 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use nezha_api::v1::{Agreement, HashRequest, HashResponse, ScanRequest};
+use nezha_store::{HashError, HashOptions, Store};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-use tonic::Status;
 
 use crate::gate::call_context::CallContext;
 use crate::gate::key_ranges::scan_range;
-use crate::gate::refusal::refusal_status;
+use crate::gate::refusal::refusal_error;
 use crate::node_state::NodeState;
-use nezha_store::Store;
-use nezha_store::{HashError, HashOptions};
 
 /// Hashes key ranges of this node.
 #[derive(Clone)]
@@ -35,7 +33,7 @@ impl Hasher {
     /// Stops at the deadline or when the client disconnects, because the SuperVersion keeps obsolete files.
     /// Errors: OVERLOADED without memory for its thread; INVALID_STATE if the requested log index has
     /// passed; TIMED_OUT if it is not reached, or the range not read, in time; DATA_CORRUPT; STOPPING.
-    pub async fn hash(&self, request: HashRequest, call: &CallContext) -> Result<HashResponse, Status> {
+    pub async fn hash(&self, request: HashRequest, call: &CallContext) -> Result<HashResponse, CallError> {
         let node = &self.node;
         let asked = request.applied_index;
         let hash_options = hash_options(request, call)?;
@@ -68,7 +66,7 @@ impl Hasher {
             HashError::NotApplied { applied } => {
                 errors::timed_out(&node.name, &format!("log index {asked}; {applied} is applied"))
             }
-            HashError::Refused(refusal) => refusal_status(refusal),
+            HashError::Refused(refusal) => refusal_error(refusal),
             HashError::Canceled => errors::timed_out(&node.name, "the rest of the range"),
             HashError::Store(error) => node.local_store_error(&error),
         })?;
@@ -93,7 +91,7 @@ impl Hasher {
     }
 }
 
-fn hash_options(request: HashRequest, call: &CallContext) -> Result<HashOptions, Status> {
+fn hash_options(request: HashRequest, call: &CallContext) -> Result<HashOptions, CallError> {
     let deadline = call.deadline.into_std();
     let wait_until = match request.wait_ms {
         0 => deadline,

@@ -19,6 +19,8 @@ use nezha_api::v1::{
     GcRunRequest, GcRunResponse, GcSpace, GcStatusRequest, GcStatusResponse, HashRequest, HashResponse,
     LogLevelRequest, LogLevelResponse, PurgeRequest, PurgeResponse, Role, StatusRequest, StatusResponse,
 };
+use nezha_raft::{AdminError, RaftHandle, RaftStatus, ServerState};
+use nezha_store::{KEY_BYTES_MAX, Store};
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
@@ -31,15 +33,11 @@ use crate::memory::{Account, Accountant, Admitted, Reply};
 use crate::node_state::NodeState;
 use crate::platform::Mutex;
 use crate::space::{Space, WriteStalls};
+use crate::tasks::Tasks;
 use crate::tasks::certificate_expiry::Certificates;
 use crate::tasks::compactor::Compactor;
-use crate::tasks::gc::GcWorker;
+use crate::tasks::gc::{self, GcWorker};
 use crate::tasks::scrub::Scrubber;
-use crate::tasks::{Tasks, gc};
-use nezha_raft::RaftHandle;
-use nezha_raft::{AdminError, RaftStatus, ServerState};
-use nezha_store::KEY_BYTES_MAX;
-use nezha_store::Store;
 
 pub use hash::Hasher;
 
@@ -144,7 +142,7 @@ impl MaintenanceHandler {
         };
         let corruption = self.node.corruption().unwrap_or_default();
         let write_error = self.kv.write_error();
-        let write_error = write_error.map_or_else(String::new, |status| status.message().to_owned());
+        let write_error = write_error.map_or_else(String::new, |status| status.message);
         vec![
             HealthCheck::new("serializable_read", Affects::Reads, replay.to_owned()),
             HealthCheck::new("data_corruption", Affects::Reads, corruption.to_owned()),
@@ -203,11 +201,11 @@ impl MaintenanceHandler {
                 if status.read_error.is_empty()
                     && let Err(error) = self.node.wait_readable(false, &call).await
                 {
-                    status.read_error = error.message().to_owned();
+                    status.read_error = error.message;
                 }
                 return status;
             }
-            Ok(Err(status)) => status.message().to_owned(),
+            Ok(Err(status)) => status.message,
             Err(_) => "no response from the leader".to_owned(),
         };
         StatusResponse {
@@ -224,7 +222,7 @@ impl MaintenanceHandler {
             read_error: confirmed.err().map_or_else(String::new, |_| {
                 "no majority confirms that this member is the leader".to_owned()
             }),
-            write_error: write_error.map_or_else(String::new, |status| status.message().to_owned()),
+            write_error: write_error.map_or_else(String::new, |status| status.message),
             slow_commit: self.slow_commit(),
             ..StatusResponse::default()
         }))

@@ -1,7 +1,7 @@
 //! Frees the disk space of this member for a call that waits for it.
 
-use nezha_api::errors;
-use tonic::Status;
+use nezha_api::errors::{self, CallError};
+use tonic::Code;
 
 use super::MaintenanceHandler;
 use crate::gate::call_context::CallContext;
@@ -9,7 +9,7 @@ use crate::gate::call_context::CallContext;
 impl MaintenanceHandler {
     /// Returns when the garbage of this member is deleted. Only a deadline that the client has set applies.
     /// `compacted` is the revision at which the call has compacted, or 0.
-    pub async fn reclaim(&self, compacted: u64, call: &CallContext) -> Result<(), Status> {
+    pub async fn reclaim(&self, compacted: u64, call: &CallContext) -> Result<(), CallError> {
         let name = &self.node.name;
         let failed = |error| errors::invalid_state(name, &format!("cannot free space: {error}"), None);
         let timed_out =
@@ -17,9 +17,9 @@ impl MaintenanceHandler {
         tokio::select! {
             biased;
             result = self.gc.reclaim(compacted) => result.map_err(failed),
-            status = self.node.interrupted(false) => Err(status),
+            error = self.node.interrupted(false) => Err(error),
             () = tokio::time::sleep_until(call.deadline), if call.deadline_stated => {
-                Err(Status::deadline_exceeded(format!("{name}: {timed_out}")))
+                Err(errors::plain(Code::DeadlineExceeded, format!("{name}: {timed_out}")))
             }
         }
     }

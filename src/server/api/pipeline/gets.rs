@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use nezha_api::errors::CallError;
 use nezha_api::v1::{GetRequest, pipeline_response};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
-use tonic::Status;
 
 use super::responses::{OperationSlot, QueuedResponse, ResponseSender};
 use crate::api::kv::{KeyRead, KvHandler, TryRead};
@@ -83,12 +83,12 @@ async fn read(
     kv: &Arc<KvHandler>,
     responses: &ResponseSender,
     gets: Vec<Get>,
-    revision: Result<u64, Status>,
+    revision: Result<u64, CallError>,
 ) {
     let revision = match revision {
         Ok(revision) => revision,
-        Err(status) => {
-            let fail = |get: Get| responses.send(get_response(get.slot, Err(status.clone())));
+        Err(error) => {
+            let fail = |get: Get| responses.send(get_response(get.slot, Err(error.clone())));
             return gets.into_iter().for_each(fail);
         }
     };
@@ -115,7 +115,7 @@ async fn read(
                 kv.node.log_slow_read(get.call.arrived, confirmed);
                 responses.send(get_response(get.slot, Ok(admitted)));
             }
-            Err(status) => responses.send(get_response(get.slot, Err(status))),
+            Err(error) => responses.send(get_response(get.slot, Err(error))),
             Ok(TryRead::Blocked(entry)) => {
                 let found = entry.map(|entry| (super_version.clone(), entry));
                 let (kv, account) = (kv.clone(), get.call.account.clone());
@@ -130,7 +130,7 @@ async fn read(
     }
 }
 
-fn get_response(slot: OperationSlot, read: Result<KeyRead, Status>) -> QueuedResponse {
+fn get_response(slot: OperationSlot, read: Result<KeyRead, CallError>) -> QueuedResponse {
     let reply = read.map(|read| {
         let response = pipeline_response::Result::Get(read.response);
         Admitted((read.revision, response), read.permit)

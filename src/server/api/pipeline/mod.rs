@@ -18,14 +18,15 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use nezha_api::chunks::encode_stream;
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use nezha_api::v1::pipeline_request::Operation;
 use nezha_api::v1::pipeline_response::Result as Outcome;
 use nezha_api::v1::{PipelineRequest, ResponseHeader};
+use nezha_store::txn::CommandResult;
 use nezha_vlog::Command;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tonic::Streaming;
 use tonic::body::Body;
-use tonic::{Status, Streaming};
 
 use super::Services;
 use super::kv::{delete_response, put_response, validate};
@@ -34,14 +35,13 @@ use crate::gate::any_method::AnyRequest;
 use crate::gate::auth::Authorization;
 use crate::gate::call_context::CallContext;
 use crate::gate::methods::{DELETE, GET, PIPELINE, PUT};
-use crate::gate::refusal::refusal_status;
+use crate::gate::refusal::refusal_error;
 use crate::memory::admission::PermitSlot;
 use crate::memory::response_writer::grpc_body;
 use crate::memory::{Admitted, Count, Permit, Purpose, Reply};
 use crate::metrics::calls::CallMetrics;
 use crate::platform::spawn_isolated;
 use gets::{Get, Gets};
-use nezha_store::txn::CommandResult;
 pub use responses::VALUE_BYTES_MAX;
 use responses::{OperationSlot, QueuedResponse, ResponseSender};
 
@@ -56,7 +56,7 @@ pub fn serve(
     requests: Streaming<PipelineRequest>,
     call: CallContext,
     permits: PermitSlot,
-) -> Result<Body, Status> {
+) -> Result<Body, CallError> {
     services.gate.route(PIPELINE.with(&()), &call)?;
     let (responses, stream) =
         responses::channel(services.kv.clone(), call.account.charge(Purpose::Buffer, 0));
@@ -94,16 +94,16 @@ impl Reader {
             () = self.responses.closed() => return,
             received = self.receive(requests) => received,
         };
-        let Err(status) = received else { return };
+        let Err(error) = received else { return };
         // Releases the memory of the message that has not arrived completely.
         while self.permits.take().is_some() {}
         // The client repeats the operations without a response, so all that have arrived need theirs first.
         let _completed = self.slots.acquire_many(OPERATIONS_MAX as u32).await;
-        self.responses.end(status);
+        self.responses.end(error);
     }
 
     /// Receives operations. Errors: the stream has failed, and its other operations may still run.
-    async fn receive(&self, mut requests: Streaming<PipelineRequest>) -> Result<(), Status> {
+    async fn receive(&self, mut requests: Streaming<PipelineRequest>) -> Result<(), CallError> {
         // The call is copied, so that each operation verifies the token again. Without a valid user, the
         // stream stays open and each operation receives the error.
         let authorizer = &self.services.gate.authorizer;
@@ -113,7 +113,7 @@ impl Reader {
         while let Ok(slot) = self.slots.clone().acquire_owned().await {
             let request = tokio::select! {
                 biased;
-                Some(status) = revoked.next() => return Err(status),
+                Some(error) = revoked.next() => return Err(error),
                 request = requests.message() => request?,
             };
             let Some(request) = request else { break };
@@ -157,7 +157,7 @@ impl Reader {
             }
             Some(Operation::Get(request)) if is_local => match validate::get(&request) {
                 Ok(is_stale) => self.gets.send(Get { request, call, slot }, is_stale),
-                Err(status) => self.responses.send(QueuedResponse::new(slot, Err(status))),
+                Err(error) => self.responses.send(QueuedResponse::new(slot, Err(error))),
             },
             operation => {
                 let services = self.services.clone();
@@ -183,7 +183,7 @@ impl Reader {
     /// Proposes a put or a delete. Starts a task only if the write must wait for space.
     async fn propose(
         &self,
-        command: Result<Command, Status>,
+        command: Result<Command, CallError>,
         outcome: fn(&CommandResult) -> Outcome,
         call: CallContext,
         slot: OperationSlot,
@@ -191,11 +191,11 @@ impl Reader {
         let (kv, responses) = (self.services.kv.clone(), self.responses.clone());
         let command = match command {
             Ok(command) => command,
-            Err(status) => return responses.send(QueuedResponse::new(slot, Err(status))),
+            Err(error) => return responses.send(QueuedResponse::new(slot, Err(error))),
         };
         let has_space = kv.has_space(&command);
         let proposing = kv.propose(command, call, move |result| {
-            let result = result.and_then(|result| result.map_err(refusal_status));
+            let result = result.and_then(|result| result.map_err(refusal_error));
             let reply = result.map(|result| (result.revision, outcome(&result)).into());
             responses.send(QueuedResponse::new(slot, reply));
         });

@@ -4,6 +4,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Poll, ready};
 
+use nezha_api::errors::{self, CallError};
 use nezha_api::v1::{OperationError, PipelineResponse, ResponseHeader, pipeline_response};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::Stream;
@@ -51,7 +52,7 @@ impl QueuedResponse {
         };
         let reply = reply.and_then(|reply| match &reply.0 {
             (_, pipeline_response::Result::Get(get)) if get.value.len() as u64 > VALUE_BYTES_MAX => {
-                Err(Status::out_of_range(format!(
+                Err(errors::plain(Code::OutOfRange, format!(
                     "value too large for a pipeline: {} bytes, limit {VALUE_BYTES_MAX}; use KvService.Get",
                     get.value.len()
                 )))
@@ -59,8 +60,9 @@ impl QueuedResponse {
             _ => Ok(reply),
         });
         slot.call
-            .finish(reply.as_ref().map_or_else(Status::code, |_| Code::Ok));
-        let Admitted((revision, response), permit) = reply.unwrap_or_else(|status| {
+            .finish(reply.as_ref().map_or_else(|error| error.code, |_| Code::Ok));
+        let Admitted((revision, response), permit) = reply.unwrap_or_else(|error| {
+            let status = Status::from(error);
             let error = OperationError {
                 code: status.code().into(),
                 message: status.message().to_owned(),
@@ -118,8 +120,8 @@ impl ResponseSender {
     }
 
     /// Ends the stream with an error after the queued responses.
-    pub fn end(&self, status: Status) {
-        let _ = self.0.send(Err(status));
+    pub fn end(&self, error: CallError) {
+        let _ = self.0.send(Err(error.into()));
     }
 }
 

@@ -13,28 +13,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use nezha_api::errors::{self, ApiError, Reason};
+use nezha_api::errors::{self, CallError, Reason};
 use nezha_api::etcd::request_op::Request as TxnOperation;
 use nezha_api::etcd::response_op::Response as OperationResponse;
 use nezha_api::etcd::{
     DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RequestOp, TxnRequest,
     TxnResponse,
 };
+use nezha_store::txn::{self, CommandResult, CountCache, PrepareError, PreparedTxn, RangeError, Refusal};
+use nezha_store::{ApplyResult, Store, command};
 use nezha_vlog::format::BODY_LEN_MAX;
 use tokio::time::{timeout, timeout_at};
-use tonic::Status;
 
 use super::kv::KvHandler;
 use crate::config::Config;
 use crate::gate::call_context::CallContext;
 use crate::gate::methods::{Access, TXN};
-use crate::gate::refusal::refusal_status;
+use crate::gate::refusal::refusal_error;
 use crate::memory::{Admitted, Permit, Purpose, Reply};
 use crate::node_state::NodeState;
-use nezha_store::Store;
-use nezha_store::txn;
-use nezha_store::txn::{CommandResult, CountCache, PrepareError, PreparedTxn, RangeError, Refusal};
-use nezha_store::{ApplyResult, command};
 
 pub use read::TxnReply;
 
@@ -85,12 +82,12 @@ fn list_bytes(txn: &TxnRequest) -> usize {
 /// message.
 ///
 /// Errors: OVERLOADED, without a wait, because the lists are already in memory.
-pub fn admit_lists(txn: &TxnRequest, call: &CallContext) -> Result<Permit, Status> {
+pub fn admit_lists(txn: &TxnRequest, call: &CallContext) -> Result<Permit, CallError> {
     admit_list_bytes(list_bytes(txn), call)
 }
 
 /// Like [`admit_lists`], for any request whose lists take `bytes`.
-pub fn admit_list_bytes(bytes: usize, call: &CallContext) -> Result<Permit, Status> {
+pub fn admit_list_bytes(bytes: usize, call: &CallContext) -> Result<Permit, CallError> {
     // The gate and a reader thread may each keep a copy.
     let (bytes, account) = (3 * bytes as u64, &call.account);
     if bytes <= SMALL_BYTES {
@@ -172,7 +169,7 @@ impl TxnHandler {
         let lease = request.lease;
         let txn = unconditional_txn([TxnOperation::RequestPut(request)]);
         let written = self.write(txn, call).await;
-        let Admitted(mut txn, permit) = written.map_err(|status| self.put_error(status, lease))?;
+        let Admitted(mut txn, permit) = written.map_err(|error| self.put_error(error, lease))?;
         let Some(OperationResponse::ResponsePut(only)) = txn.responses.remove(0).response else {
             unreachable!("a response has the type of its operation")
         };
@@ -198,12 +195,12 @@ impl TxnHandler {
 
     /// Converts the error of a put. As in etcd, an unknown lease precedes an unknown key, except in a
     /// transaction.
-    fn put_error(&self, status: Status, lease: i64) -> Status {
-        let is_key_missing = ApiError::from_status(&status).reason == Some(Reason::KeyNotFound);
+    fn put_error(&self, error: CallError, lease: i64) -> CallError {
+        let is_key_missing = error.reason == Some(Reason::KeyNotFound);
         if is_key_missing && lease != 0 && matches!(self.store.index().lease(lease), Ok(None)) {
-            return refusal_status(Refusal::LeaseNotFound);
+            return refusal_error(Refusal::LeaseNotFound);
         }
-        status
+        error
     }
 
     /// Runs a transaction that writes, and whose structure is valid.
@@ -217,13 +214,17 @@ impl TxnHandler {
         // The response may wait for a slow client.
         call.range_write = None;
         let response = self.txn_response(result, permit, &call).await;
-        response.map_err(|status| errors::response_failed(&self.node.name, &status))
+        response.map_err(|error| errors::response_failed(&self.node.name, &error))
     }
 
     /// Reserves memory for the ranges that a transaction returns after it has written. A write cannot be
     /// repeated with a larger reservation, so this reads the ranges in advance, unless their limits bound
     /// their size.
-    async fn admit_ranges(&self, request: &TxnRequest, call: &CallContext) -> Result<Option<Permit>, Status> {
+    async fn admit_ranges(
+        &self,
+        request: &TxnRequest,
+        call: &CallContext,
+    ) -> Result<Option<Permit>, CallError> {
         let mut ranges = returned_ranges(request);
         if ranges.is_empty() {
             return Ok(None);
@@ -252,11 +253,11 @@ impl TxnHandler {
         self: &Arc<Self>,
         request: TxnRequest,
         call: &CallContext,
-    ) -> Result<CommandResult, Status> {
+    ) -> Result<CommandResult, CallError> {
         if !txn::reads_values(&request) {
             let prepared = txn::prepare(request, &self.store.super_version(), &|| false);
-            let prepared = prepared.map_err(|error| self.failure_status(Failure::Prepare(error)))?;
-            return self.propose_txn(prepared, call).await?.map_err(refusal_status);
+            let prepared = prepared.map_err(|error| self.call_error(Failure::Prepare(error)))?;
+            return self.propose_txn(prepared, call).await?.map_err(refusal_error);
         }
         let keys = [txn::compared_keys(&request), txn::copied_keys(&request)].concat();
         let mut hold = None;
@@ -283,10 +284,10 @@ impl TxnHandler {
             call.holds_keys = hold.is_some();
             match self.propose_txn(prepared, &call).await? {
                 Err(Refusal::Conflict) => {}
-                result => return result.map_err(refusal_status),
+                result => return result.map_err(refusal_error),
             }
         }
-        Err(refusal_status(Refusal::Conflict))
+        Err(refusal_error(Refusal::Conflict))
     }
 
     /// Reads the values that a transaction compares or copies. The returned context has their memory.
@@ -294,19 +295,19 @@ impl TxnHandler {
         &self,
         request: &TxnRequest,
         call: &CallContext,
-    ) -> Result<(PreparedTxn, CallContext), Status> {
+    ) -> Result<(PreparedTxn, CallContext), CallError> {
         let call = self.admit_copies(request, call).await?;
         let (request, super_version) = (request.clone(), self.store.super_version());
         let prepare =
             move |is_canceled: &dyn Fn() -> bool| txn::prepare(request, &super_version, is_canceled);
         let prepared = self.kv.on_cancelable_reader(&call, prepare).await?;
-        let prepared = prepared.map_err(|error| self.failure_status(Failure::Prepare(error)))?;
+        let prepared = prepared.map_err(|error| self.call_error(Failure::Prepare(error)))?;
         Ok((prepared, call))
     }
 
     /// Reserves memory for the values that `ignore_value` copies into the log entry. The returned context has
     /// the permit.
-    async fn admit_copies(&self, request: &TxnRequest, call: &CallContext) -> Result<CallContext, Status> {
+    async fn admit_copies(&self, request: &TxnRequest, call: &CallContext) -> Result<CallContext, CallError> {
         let (mut call, keys) = (call.clone(), txn::copied_keys(request));
         if keys.is_empty() {
             return Ok(call);
@@ -317,7 +318,7 @@ impl TxnHandler {
         let metas = metas.map_err(|error| self.node.store_error(&error.into()))?;
         let bytes = metas.iter().flatten().map(|meta| meta.value_len as u64).sum();
         if bytes > BODY_LEN_MAX {
-            return Err(self.failure_status(Failure::Prepare(PrepareError::TooLarge)));
+            return Err(self.call_error(Failure::Prepare(PrepareError::TooLarge)));
         }
         call.copies = Some(
             call.account
@@ -331,19 +332,19 @@ impl TxnHandler {
         self: &Arc<Self>,
         prepared: PreparedTxn,
         call: &CallContext,
-    ) -> Result<ApplyResult, Status> {
+    ) -> Result<ApplyResult, CallError> {
         let command = command::txn(call.caller, prepared.txn, &prepared.values);
         // Two copies of large values would exceed the budget.
         drop(prepared.values);
         if command.size() > BODY_LEN_MAX {
-            return Err(self.failure_status(Failure::Prepare(PrepareError::TooLarge)));
+            return Err(self.call_error(Failure::Prepare(PrepareError::TooLarge)));
         }
         self.kv.write(command, call.clone()).await
     }
 
-    fn failure_status(&self, failure: Failure) -> Status {
+    fn call_error(&self, failure: Failure) -> CallError {
         match failure {
-            Failure::Refused(refusal) => refusal_status(refusal),
+            Failure::Refused(refusal) => refusal_error(refusal),
             Failure::Prepare(PrepareError::Store(error)) | Failure::Range(RangeError::Store(error)) => {
                 self.node.store_error(&error)
             }

@@ -4,13 +4,14 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::range_request::{SortOrder, SortTarget};
 use nezha_api::etcd::request_op::Request as TxnOperation;
 use nezha_api::etcd::response_op::Response as OperationResponse;
 use nezha_api::etcd::{RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse};
 use nezha_store::SuperVersion;
 use nezha_store::txn::{self, CommandResult, CountCache, RANGES_BYTES_MAX, RangeError, RangeMemory, Refusal};
-use tonic::Status;
+use tonic::Code;
 use tonic::body::Body;
 
 use super::response::ResponseSize;
@@ -77,7 +78,7 @@ impl TxnHandler {
         self: &Arc<Self>,
         mut request: RangeRequest,
         call: CallContext,
-    ) -> Result<TxnReply<RangeResponse>, Status> {
+    ) -> Result<TxnReply<RangeResponse>, CallError> {
         validate::range(&request)?;
         self.node.read_point(request.serializable, &call).await?;
         if let Some(read) = self.try_read_key(&request, &call.account)? {
@@ -105,16 +106,18 @@ impl TxnHandler {
         self: &Arc<Self>,
         mut request: RangeRequest,
         call: CallContext,
-    ) -> Result<TxnReply<RangeStreamResponse>, Status> {
+    ) -> Result<TxnReply<RangeStreamResponse>, CallError> {
         validate::range(&request)?;
         let (order, is_by_key) = (request.sort_order(), request.sort_target() == SortTarget::Key);
         if order == SortOrder::Descend || order == SortOrder::Ascend && !is_by_key {
-            return Err(Status::unimplemented(
+            return Err(errors::plain(
+                Code::Unimplemented,
                 "RangeStream does not support custom sort orders",
             ));
         }
         if txn::has_filters(&request) {
-            return Err(Status::unimplemented(
+            return Err(errors::plain(
+                Code::Unimplemented,
                 "RangeStream does not support revision filters",
             ));
         }
@@ -156,7 +159,7 @@ impl TxnHandler {
         self: &Arc<Self>,
         request: TxnRequest,
         call: CallContext,
-    ) -> Result<TxnReply<TxnResponse>, Status> {
+    ) -> Result<TxnReply<TxnResponse>, CallError> {
         validate::txn(&request, self.max_txn_ops)?;
         self.node.read_point(is_stale(&request), &call).await?;
         let (hash, is_nested) = (hash_reads(&request), has_nested(&request));
@@ -174,7 +177,7 @@ impl TxnHandler {
         &self,
         request: &RangeRequest,
         account: &Account,
-    ) -> Result<Option<Admitted<RangeResponse>>, Status> {
+    ) -> Result<Option<Admitted<RangeResponse>>, CallError> {
         if !request.range_end.is_empty() || request.revision > 0 || txn::has_filters(request) {
             return Ok(None);
         }
@@ -214,13 +217,13 @@ impl TxnHandler {
         &self,
         request: TxnRequest,
         call: &CallContext,
-    ) -> Result<(CommandResult, Permit), Status> {
+    ) -> Result<(CommandResult, Permit), CallError> {
         validate::sizes(&request, self.kv.value_bytes_max())?;
         for range in reads(&request) {
             self.node.check_applied(range.revision.cast_unsigned())?;
         }
         let (result, permit) = self.read_counted(request, call).await?;
-        Ok((result.map_err(|failure| self.failure_status(failure))?, permit))
+        Ok((result.map_err(|failure| self.call_error(failure))?, permit))
     }
 
     /// Runs a transaction that only reads. Its permit grows with the keys. If it cannot grow, the read
@@ -229,7 +232,7 @@ impl TxnHandler {
         &self,
         request: TxnRequest,
         call: &CallContext,
-    ) -> Result<(Result<CommandResult, Failure>, Permit), Status> {
+    ) -> Result<(Result<CommandResult, Failure>, Permit), CallError> {
         let mut bytes = FIRST_BYTES;
         loop {
             // etcd's Go client does not repeat a call after OVERLOADED.

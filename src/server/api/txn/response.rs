@@ -3,19 +3,18 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nezha_api::errors::{self, Reason};
+use nezha_api::errors::{self, CallError, Reason};
 use nezha_api::etcd::response_op::Response as OperationResponse;
 use nezha_api::etcd::{
     DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, ResponseHeader, ResponseOp, TxnResponse,
 };
-use tonic::Status;
+use nezha_store::txn::{CommandResult, OperationResult, Pair, RangeRead, TxnResult, pair_bytes};
+use nezha_store::{SuperVersion, ValueReader};
 
 use super::read::WHOLE_BYTES_MAX;
 use super::{Failure, TxnHandler};
 use crate::gate::call_context::CallContext;
 use crate::memory::{Admitted, Permit, Purpose, Reply};
-use nezha_store::txn::{CommandResult, OperationResult, Pair, RangeRead, TxnResult, pair_bytes};
-use nezha_store::{SuperVersion, ValueReader};
 
 /// Memory that a response needs, in bytes.
 #[derive(Default)]
@@ -108,7 +107,7 @@ impl TxnHandler {
         &self,
         mut result: CommandResult,
         call: &CallContext,
-    ) -> Result<CommandResult, Status> {
+    ) -> Result<CommandResult, CallError> {
         if result.view.is_none() {
             return Ok(result);
         }
@@ -116,7 +115,7 @@ impl TxnHandler {
             result.read_pending(is_canceled).map(|()| result)
         });
         read.await?
-            .map_err(|error| self.failure_status(Failure::Range(error)))
+            .map_err(|error| self.call_error(Failure::Range(error)))
     }
 
     /// Converts the result of a transaction. Blocking if it has pairs: reads their values.
@@ -124,7 +123,7 @@ impl TxnHandler {
         &self,
         txn: TxnResult,
         super_version: Option<&Arc<SuperVersion>>,
-    ) -> Result<TxnResponse, Status> {
+    ) -> Result<TxnResponse, CallError> {
         let pairs = |pairs: Vec<Pair>, keys_only: bool| self.key_values(pairs, keys_only, super_version);
         let mut responses = Vec::with_capacity(txn.operations.len());
         for operation in txn.operations {
@@ -177,7 +176,7 @@ impl TxnHandler {
         pairs: Vec<Pair>,
         keys_only: bool,
         super_version: Option<&Arc<SuperVersion>>,
-    ) -> Result<Vec<KeyValue>, Status> {
+    ) -> Result<Vec<KeyValue>, CallError> {
         let mut read = Vec::with_capacity(pairs.len());
         let Some(super_version) = super_version.filter(|_| !keys_only) else {
             read.extend(

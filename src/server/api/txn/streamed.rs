@@ -9,13 +9,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use nezha_api::chunks::{CHUNK_BYTES, ChunkEncoder};
 use nezha_api::codec::field_len;
-use nezha_api::errors::{self, Reason};
+use nezha_api::errors::{self, CallError, Reason};
 use nezha_api::etcd::{RangeResponse, ResponseHeader, TxnResponse};
+use nezha_store::txn::{CommandResult, OperationResult, Pair, RangeRead, RangeResult, pair_bytes};
+use nezha_store::{StoreError, SuperVersion, ValueReader, ValueRow};
 use prost::Message;
 use prost::encoding::{self, WireType};
 use tokio::time::{Instant, timeout_at};
-use tonic::Status;
 use tonic::body::Body;
+use tonic::{Code, Status};
 
 use super::TxnHandler;
 use super::response::inner_header;
@@ -24,8 +26,6 @@ use crate::gate::call_context::CallContext;
 use crate::memory::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
 use crate::memory::{Permit, Purpose};
 use crate::platform::spawn_isolated;
-use nezha_store::txn::{CommandResult, OperationResult, Pair, RangeRead, RangeResult, pair_bytes};
-use nezha_store::{StoreError, SuperVersion, ValueReader, ValueRow};
 
 /// Size of the encoded keys and values that a thread reads at a time, in bytes. The last value may exceed it;
 /// a short one still fits into the chunk.
@@ -54,14 +54,15 @@ pub(super) enum ResponseType {
 /// Rejects the first retry of an expired read. Go's gRPC library repeats a call after a reset only once, and
 /// reports a second reset as a truncated message. After this error, etcd's client logs the cause and starts a
 /// new call.
-pub(super) fn reject_first_retry(call: &CallContext, read_hash: u64) -> Result<(), Status> {
+pub(super) fn reject_first_retry(call: &CallContext, read_hash: u64) -> Result<(), CallError> {
     let mut expired = call.account.expired_reads.lock();
     expired.retain(|(_, at)| at.elapsed() < RETRY_DELAY_MAX);
     let Some(position) = expired.iter().position(|(hash, _)| *hash == read_hash) else {
         return Ok(());
     };
     expired.swap_remove(position);
-    Err(Status::unavailable(
+    Err(errors::plain(
+        Code::Unavailable,
         "the previous response to this read was not received within --scan-lifetime; retry, or use `limit`",
     ))
 }
@@ -79,7 +80,7 @@ impl TxnHandler {
         response_type: ResponseType,
         read_hash: u64,
         mut call: CallContext,
-    ) -> Result<Body, Status> {
+    ) -> Result<Body, CallError> {
         // The response keeps gc from deleting files, like a scan.
         let expiry = Instant::now() + self.scan_lifetime;
         call.deadline = call.deadline.min(expiry);
@@ -125,8 +126,8 @@ impl TxnHandler {
             self.write_layout(layout, &mut writer, permits, &call),
         )
         .await;
-        let status = match written {
-            Ok(result) => result.err().unwrap_or_else(|| Status::ok("")),
+        let error = match written {
+            Ok(result) => result.err(),
             Err(_) => {
                 let address = &call.account.address;
                 tracing::warn!(address, bytes, "streamed response timed out (--scan-lifetime)");
@@ -136,15 +137,12 @@ impl TxnHandler {
                         .lock()
                         .push((read_hash, Instant::now()));
                 }
-                errors::timed_out(&self.node.name, "a large response to be sent")
+                Some(errors::timed_out(&self.node.name, "a large response to be sent"))
             }
         };
-        let status = if call.is_etcd {
-            etcd::convert(status)
-        } else {
-            status
-        };
-        writer.finish(status).await;
+        writer
+            .finish(error.map_or(Status::ok(""), |error| etcd::stream_status(&call, error)))
+            .await;
     }
 
     async fn write_layout(
@@ -153,7 +151,7 @@ impl TxnHandler {
         writer: &mut ResponseWriter,
         permits: [Permit; 2],
         call: &CallContext,
-    ) -> Result<(), Status> {
+    ) -> Result<(), CallError> {
         writer.start(layout.len).await?;
         writer.write(&layout.head).await?;
         for range in layout.ranges {

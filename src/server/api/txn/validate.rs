@@ -6,12 +6,11 @@
 use std::collections::{BTreeMap, HashSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use nezha_api::errors::{self, Reason, invalid_request};
+use nezha_api::errors::{self, CallError, Reason, invalid_request};
 use nezha_api::etcd::range_request::{SortOrder, SortTarget};
 use nezha_api::etcd::request_op::Request;
 use nezha_api::etcd::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 use nezha_store::txn::LEVELS_MAX;
-use tonic::Status;
 
 use crate::api::kv;
 
@@ -24,7 +23,7 @@ const RANGE_OVERLAP_MAX: usize = 16;
 
 /// Validates a transaction whose lists have at most `max_txn_ops` comparisons or operations. A nested
 /// transaction may use only what its parents left of this limit.
-pub fn txn(txn: &TxnRequest, max_txn_ops: usize) -> Result<(), Status> {
+pub fn txn(txn: &TxnRequest, max_txn_ops: usize) -> Result<(), CallError> {
     check_lists(txn, max_txn_ops, LEVELS_MAX, &mut 0)?;
     check_writes(&txn.success)?;
     check_writes(&txn.failure)?;
@@ -70,7 +69,7 @@ fn visit_scanned_ranges<'a>(txn: &'a TxnRequest, visit: &mut dyn FnMut(&'a Bytes
 }
 
 /// Validates a read of a range.
-pub fn range(request: &RangeRequest) -> Result<(), Status> {
+pub fn range(request: &RangeRequest) -> Result<(), CallError> {
     key(&request.key)?;
     if SortOrder::try_from(request.sort_order).is_err() || SortTarget::try_from(request.sort_target).is_err()
     {
@@ -80,7 +79,7 @@ pub fn range(request: &RangeRequest) -> Result<(), Status> {
 }
 
 /// Validates a put.
-pub fn put(request: &PutRequest) -> Result<(), Status> {
+pub fn put(request: &PutRequest) -> Result<(), CallError> {
     key(&request.key)?;
     if request.ignore_value && !request.value.is_empty() {
         return Err(invalid_request("ignore_value", "needs an empty `value`"));
@@ -92,7 +91,7 @@ pub fn put(request: &PutRequest) -> Result<(), Status> {
 }
 
 /// Checks the lengths of the keys and values of all puts. As in etcd, this follows the other checks.
-pub fn sizes(txn: &TxnRequest, value_bytes_max: u64) -> Result<(), Status> {
+pub fn sizes(txn: &TxnRequest, value_bytes_max: u64) -> Result<(), CallError> {
     for operation in txn.success.iter().chain(&txn.failure) {
         match &operation.request {
             Some(Request::RequestPut(put)) => {
@@ -107,7 +106,7 @@ pub fn sizes(txn: &TxnRequest, value_bytes_max: u64) -> Result<(), Status> {
 }
 
 /// Validates a key, or the start of a range.
-pub fn key(key: &Bytes) -> Result<(), Status> {
+pub fn key(key: &Bytes) -> Result<(), CallError> {
     if key.is_empty() {
         Err(errors::key_empty())
     } else {
@@ -120,7 +119,7 @@ fn check_lists(
     list_max: usize,
     levels_max: usize,
     total: &mut usize,
-) -> Result<(), Status> {
+) -> Result<(), CallError> {
     let Some(inner_levels) = levels_max.checked_sub(1) else {
         let text = format!("transactions are nested too deeply: limit {LEVELS_MAX} levels");
         return Err(invalid_request("operations", &text));
@@ -165,7 +164,7 @@ struct Writes {
 
 /// Checks that no key is put twice, or put and deleted. The two lists of one nested transaction exclude each
 /// other.
-fn check_writes(operations: &[RequestOp]) -> Result<Writes, Status> {
+fn check_writes(operations: &[RequestOp]) -> Result<Writes, CallError> {
     let mut writes = Writes::default();
     for operation in operations {
         if let Some(Request::RequestDeleteRange(delete)) = &operation.request {
@@ -194,7 +193,7 @@ fn check_writes(operations: &[RequestOp]) -> Result<Writes, Status> {
 }
 
 impl Writes {
-    fn put(&mut self, key: &Bytes) -> Result<(), Status> {
+    fn put(&mut self, key: &Bytes) -> Result<(), CallError> {
         if self.deletes.contains(key) || !self.puts.insert(key.clone()) {
             return Err(invalid_request(
                 "request_put",
@@ -288,6 +287,6 @@ mod tests {
         txn(&nested(LEVELS_MAX + 1, 1), 128).unwrap_err();
         txn(&nested(3, 60), 128).unwrap();
         let too_many = txn(&nested(4, 40), 128).unwrap_err();
-        assert!(too_many.message().contains("limit 48 per list"), "{too_many}");
+        assert!(too_many.message.contains("limit 48 per list"), "{too_many}");
     }
 }

@@ -5,8 +5,8 @@ use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use nezha_api::errors::CallError;
 use tokio::time::sleep;
-use tonic::Status;
 
 use crate::config::Config;
 use crate::gate::Gate;
@@ -74,7 +74,7 @@ impl EventMemory {
     }
 
     /// Reserves `bytes` for the next events. Errors: OVERLOADED if the connection is cut off.
-    pub async fn wait(&mut self, account: &Account, bytes: u64) -> Result<(), Status> {
+    pub async fn wait(&mut self, account: &Account, bytes: u64) -> Result<(), CallError> {
         self.0 = Some(account.acquire_until(Purpose::Response, bytes, None).await?);
         Ok(())
     }

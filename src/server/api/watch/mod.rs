@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::WatchRequest;
+use nezha_store::Store;
+use tonic::Streaming;
 use tonic::body::Body;
-use tonic::{Status, Streaming};
 
 use super::etcd;
 use crate::config::Config;
@@ -23,7 +24,6 @@ use crate::node_state::NodeState;
 use crate::platform::isolate;
 use crate::watch::Watcher;
 use context::StreamContext;
-use nezha_store::Store;
 use stream::WatchStream;
 
 pub use context::EventMemory;
@@ -58,7 +58,7 @@ impl WatchHandler {
         self: Arc<Self>,
         requests: Streaming<WatchRequest>,
         mut call: CallContext,
-    ) -> Result<Body, Status> {
+    ) -> Result<Body, CallError> {
         self.gate
             .admit(WATCH.with(&WatchRequest::default()), &mut call)
             .await?;
@@ -69,19 +69,14 @@ impl WatchHandler {
             let stream = WatchStream::new(&self.context, &call, watcher, &mut writer);
             // Polled only after it has woken this task, and not for each event.
             let mut interrupted = FuturesUnordered::from_iter([self.interrupted(&call)]);
-            let status = tokio::select! {
+            let error = tokio::select! {
                 biased;
-                Some(status) = interrupted.next() => status,
-                status = closed => status,
-                Err(status) = stream.run(requests) => status,
-            };
-            let status = if call.is_etcd {
-                etcd::convert(status)
-            } else {
-                status
+                Some(error) = interrupted.next() => error,
+                error = closed => error,
+                Err(error) = stream.run(requests) => error,
             };
             // After a reset, clients watch again from their last revision.
-            writer.finish(status).await;
+            writer.finish(etcd::stream_status(&call, error)).await;
             drop(permit);
         }));
         Ok(body)
@@ -91,7 +86,7 @@ impl WatchHandler {
     /// permit includes `extra_bytes`.
     ///
     /// Errors: OVERLOADED.
-    pub async fn open(&self, call: &CallContext, extra_bytes: usize) -> Result<(Watcher, Permit), Status> {
+    pub async fn open(&self, call: &CallContext, extra_bytes: usize) -> Result<(Watcher, Permit), CallError> {
         let permit = call
             .account
             .acquire(Purpose::Stream, WATCHER_BYTES + extra_bytes as u64, call.deadline)
@@ -102,10 +97,10 @@ impl WatchHandler {
 
     /// Waits until a call must end, and returns its error: as [`NodeState::interrupted`], or this member is
     /// in the minority.
-    pub async fn interrupted(&self, call: &CallContext) -> Status {
+    pub async fn interrupted(&self, call: &CallContext) -> CallError {
         tokio::select! {
             biased;
-            status = self.node.interrupted(call.requires_leader) => status,
+            error = self.node.interrupted(call.requires_leader) => error,
             () = self.store.wait_minority() => errors::in_minority(&self.node.name),
         }
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::select_all;
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::watch_create_request::FilterType;
 use nezha_api::etcd::watch_request::RequestUnion;
 use nezha_api::etcd::{WatchCreateRequest, WatchRequest, WatchResponse};
@@ -41,7 +41,7 @@ const WATCH_BYTES: usize = 1 << 10;
 const PROGRESS_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Converts an error of a watcher to the error for the client.
-pub fn read_error(node: &NodeState, error: ReadError) -> Status {
+pub fn read_error(node: &NodeState, error: ReadError) -> CallError {
     match error {
         ReadError::Store(error) => node.store_error(&error),
         // Clients watch again after this error.
@@ -51,8 +51,8 @@ pub fn read_error(node: &NodeState, error: ReadError) -> Status {
 }
 
 /// Formats a refusal as etcd does in `cancel_reason`. Its Go client compares this text.
-fn refusal_text(status: Status) -> String {
-    let status = etcd::convert(status);
+fn refusal_text(error: CallError) -> String {
+    let status = etcd::convert(error);
     format!(
         "rpc error: code = {:?} desc = {}",
         status.code(),
@@ -128,7 +128,7 @@ impl<'a> WatchStream<'a> {
     pub(super) async fn run(
         mut self,
         requests: impl futures::Stream<Item = Result<WatchRequest, Status>> + Unpin,
-    ) -> Result<Infallible, Status> {
+    ) -> Result<Infallible, CallError> {
         // Polls the requests only after they have woken this task, and not for each event.
         let mut requests = select_all([requests]);
         let period = self.context.progress_interval;
@@ -155,7 +155,7 @@ impl<'a> WatchStream<'a> {
     }
 
     /// Returns whether the request asks for progress notifications.
-    async fn handle(&mut self, request: WatchRequest) -> Result<bool, Status> {
+    async fn handle(&mut self, request: WatchRequest) -> Result<bool, CallError> {
         let admit = async {
             let mut call = self.call.operation(Duration::ZERO, None);
             self.context.gate.admit(WATCH.with(&request), &mut call).await
@@ -163,11 +163,11 @@ impl<'a> WatchStream<'a> {
         // Boxed, so that an idle stream stays small.
         let authorization = match Box::pin(admit).await {
             Ok(authorization) => Ok(authorization),
-            Err(status) if status.code() == Code::PermissionDenied => Err(refusal_text(status)),
-            Err(status) if status.code() == Code::Unauthenticated && self.call.is_etcd => {
-                Err(refusal_text(status))
+            Err(error) if error.code == Code::PermissionDenied => Err(refusal_text(error)),
+            Err(error) if error.code == Code::Unauthenticated && self.call.is_etcd => {
+                Err(refusal_text(error))
             }
-            Err(status) => return Err(status),
+            Err(error) => return Err(error),
         };
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
@@ -274,7 +274,7 @@ impl<'a> WatchStream<'a> {
         id: WatchId,
         compact_revision: u64,
         cancel_reason: String,
-    ) -> Result<(), Status> {
+    ) -> Result<(), CallError> {
         if self.watches.remove(&id).is_none() {
             return Ok(());
         }
@@ -291,26 +291,28 @@ impl<'a> WatchStream<'a> {
     }
 
     /// Cancels the watches that have lost their permission. Errors: the stream has no valid user.
-    async fn cancel_revoked(&mut self) -> Result<(), Status> {
+    async fn cancel_revoked(&mut self) -> Result<(), CallError> {
         self.revocations = self.context.node.store.auth().revocations();
         planted!("watch-outlives-permission" => return Ok(()));
         for id in Vec::from_iter(self.watches.keys().copied()) {
             let watch = self.watches.get_mut(&id).expect("each id occurs once");
             match watch.authorization.recheck() {
                 Ok(()) => tokio::task::consume_budget().await,
-                Err(status) if status.code() == Code::PermissionDenied => {
-                    self.cancel(id, 0, refusal_text(status)).await?;
+                Err(error) if error.code == Code::PermissionDenied => {
+                    self.cancel(id, 0, refusal_text(error)).await?;
                 }
                 // etcd's Go client logs in again and resumes its watches only after this code.
-                Err(status) if self.call.is_etcd => return Err(Status::unavailable(status.message())),
-                Err(status) => return Err(status),
+                Err(error) if self.call.is_etcd => {
+                    return Err(errors::plain(Code::Unavailable, error.message));
+                }
+                Err(error) => return Err(error),
             }
         }
         Ok(())
     }
 
     /// Runs one round of the watcher.
-    async fn send_events(&mut self) -> Result<(), Status> {
+    async fn send_events(&mut self) -> Result<(), CallError> {
         let (context, mut memory) = (self.context, EventMemory::default());
         self.watcher.start_round();
         while let Some((id, update)) = self
@@ -344,7 +346,7 @@ impl<'a> WatchStream<'a> {
         id: WatchId,
         events: EventReader,
         memory: &mut EventMemory,
-    ) -> Result<(), Status> {
+    ) -> Result<(), CallError> {
         let (context, bytes, revision) = (self.context, events.memory_bytes as u64, events.revision);
         let is_shared = events.is_cached && bytes > SHARED_BYTES;
         let own_bytes = events.list_bytes() as u64 + if is_shared { SHARED_BYTES } else { bytes };
@@ -362,7 +364,7 @@ impl<'a> WatchStream<'a> {
     }
 
     /// Sends `events` in one response, or in consecutive fragments.
-    async fn send(&mut self, id: WatchId, mut events: EventReader) -> Result<(), Status> {
+    async fn send(&mut self, id: WatchId, mut events: EventReader) -> Result<(), CallError> {
         let options = self.watches.get(&id).expect("the watcher has the same watches");
         self.has_events
             .entry(id)
@@ -418,7 +420,7 @@ impl<'a> WatchStream<'a> {
     }
 
     /// Sends a due progress notification to each watch that has requested them, unless it has had events.
-    async fn notify_progress(&mut self) -> Result<(), Status> {
+    async fn notify_progress(&mut self) -> Result<(), CallError> {
         let Some(due) = self.periodic.take() else {
             return Ok(());
         };
@@ -438,7 +440,7 @@ impl<'a> WatchStream<'a> {
 
     /// Responds to a progress request if all watches have caught up. As in etcd, a stream without watches
     /// gets no response.
-    async fn respond_progress(&mut self) -> Result<(), Status> {
+    async fn respond_progress(&mut self) -> Result<(), CallError> {
         let reached = self
             .requested
             .iter()
@@ -457,7 +459,7 @@ impl<'a> WatchStream<'a> {
     }
 
     /// Starts a message with `response`. Events of `events_len` bytes must follow.
-    async fn start(&mut self, response: &WatchResponse, events_len: usize) -> Result<(), Status> {
+    async fn start(&mut self, response: &WatchResponse, events_len: usize) -> Result<(), CallError> {
         self.writer.start(response.encoded_len() + events_len).await?;
         self.writer.write_with(|chunk| response.encode_raw(chunk));
         Ok(())

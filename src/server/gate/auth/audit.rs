@@ -4,10 +4,10 @@ use std::fmt::Debug;
 use std::ops::Bound;
 use std::time::SystemTime;
 
-use nezha_api::errors::{ApiError, Reason};
+use nezha_api::errors::{CallError, Reason};
 use nezha_store::system::auth::{Action, Need};
 use serde_json::{Value, json};
-use tonic::{Code, Status};
+use tonic::Code;
 
 use crate::logging::audit::{AuditLog, Class};
 use crate::memory::Client;
@@ -55,8 +55,14 @@ impl AuditRecord {
     }
 
     /// Writes the line if it is due, or if `error` is a refusal.
-    pub(super) fn write(&mut self, log: &AuditLog, client: &Client, needs: &[Need], error: Option<&Status>) {
-        let code = error.map_or(Code::Ok, Status::code);
+    pub(super) fn write(
+        &mut self,
+        log: &AuditLog,
+        client: &Client,
+        needs: &[Need],
+        error: Option<&CallError>,
+    ) {
+        let code = error.map_or(Code::Ok, |error| error.code);
         let is_refused = matches!(code, Code::Unauthenticated | Code::PermissionDenied);
         if !std::mem::take(&mut self.is_due) && !is_refused {
             return;
@@ -72,8 +78,7 @@ impl AuditRecord {
             }
         };
         // A canceled write, or one with an unknown outcome, may take effect.
-        let error = error.map(ApiError::from_status);
-        let is_proposed = error.as_ref().is_some_and(|error| error.proposed == Some(true));
+        let is_proposed = error.is_some_and(|error| error.proposed == Some(true));
         let may_succeed = is_proposed || matches!(code, Code::Ok | Code::Cancelled | Code::DeadlineExceeded);
         let ranges_max = if may_succeed {
             RANGES_MAX

@@ -10,16 +10,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use nezha_api::errors::{self, CallError};
 use nezha_store::system::auth::{Action, Auth, AuthState, Caller, Need};
 use nezha_store::txn::{AuthError, CommandError, Refusal};
 use tokio::time::Instant;
-use tonic::Status;
+use tonic::Code;
 use tonic::codegen::http::HeaderMap;
 
 use super::any_method::AnyRequest;
 use super::call_context::{CallContext, Origin, token_of, token_text};
 use super::methods::{Access, ETCD_MEMBER_LIST, ETCD_STATUS};
-use super::refusal::auth_status;
+use super::refusal::auth_error;
 use crate::config::AuthOptions;
 use crate::logging::audit::AuditLog;
 use crate::memory::Account;
@@ -118,7 +119,7 @@ impl Authorizer {
         self: &Arc<Self>,
         request: AnyRequest<'_>,
         call: &mut CallContext,
-    ) -> Result<Authorization, Status> {
+    ) -> Result<Authorization, CallError> {
         if let Some(authorization) = self.try_authorize(request, call) {
             return Ok(authorization);
         }
@@ -141,9 +142,9 @@ impl Authorizer {
         authorization.start_record(request, call);
         authorization.refusal = checked.err();
         match (checked, caught_up) {
-            (Err(AuthError::PermissionDenied), Err(status)) => Err(status),
-            (Err(error), _) => Err(auth_status(error)),
-            (Ok(()), Err(status)) if is_undecided => authorization.finish(Err(status)),
+            (Err(AuthError::PermissionDenied), Err(error)) => Err(error),
+            (Err(error), _) => Err(auth_error(error)),
+            (Ok(()), Err(error)) if is_undecided => authorization.finish(Err(error)),
             (Ok(()), _) => Ok(authorization),
         }
     }
@@ -168,7 +169,7 @@ impl Authorizer {
     }
 
     /// Waits until this member has applied all acknowledged changes. Errors: those of a linearizable read.
-    pub async fn catch_up(&self, call: &CallContext) -> Result<(), Status> {
+    pub async fn catch_up(&self, call: &CallContext) -> Result<(), CallError> {
         let mut call = call.clone();
         // A client must not skip the wait with a short deadline.
         call.deadline = Instant::now() + CATCH_UP_WAIT;
@@ -238,7 +239,7 @@ impl Authorization {
     }
 
     /// Checks the permissions again if any were revoked. Errors: as [`Authorizer::authorize`].
-    pub fn recheck(&mut self) -> Result<(), Status> {
+    pub fn recheck(&mut self) -> Result<(), CallError> {
         if self.revocations == self.authorizer.auth().revocations() {
             return Ok(());
         }
@@ -247,23 +248,23 @@ impl Authorization {
             self.caller = certificate_user(&self.authorizer.auth().state(), &self.account);
         }
         self.check()
-            .map_err(auth_status)
-            .inspect_err(|status| self.record(Some(status)))
+            .map_err(auth_error)
+            .inspect_err(|error| self.record(Some(error)))
     }
 
     /// Waits until the caller has lost a permission that the call needs, and returns the error.
-    pub async fn revoked(&mut self) -> Status {
+    pub async fn revoked(&mut self) -> CallError {
         loop {
             self.authorizer.auth().wait_revocation(self.revocations).await;
-            if let Err(status) = self.recheck() {
-                return status;
+            if let Err(error) = self.recheck() {
+                return error;
             }
         }
     }
 
     /// Records the result of the call, and returns it. A read is checked again, because it may have waited
     /// for its read index or for memory, and may then have seen writes that follow a revocation.
-    pub fn finish<T>(&mut self, result: Result<T, Status>) -> Result<T, Status> {
+    pub fn finish<T>(&mut self, result: Result<T, CallError>) -> Result<T, CallError> {
         let writes = |need: &Need| matches!(need, Need::Keys(Action::Write, _));
         if !self.is_leader_write && !self.needs.iter().any(writes) {
             self.recheck()?;
@@ -301,7 +302,7 @@ impl Authorization {
     }
 
     /// Writes the line of the call to the audit log, if it needs one.
-    fn record(&mut self, error: Option<&Status>) {
+    fn record(&mut self, error: Option<&CallError>) {
         if let (Some(record), Some(log)) = (&mut self.record, &self.authorizer.audit_log) {
             record.write(log, &self.account, &self.needs, error);
         }
@@ -316,9 +317,9 @@ impl Drop for Authorization {
             let (auth, caller) = (self.authorizer.auth(), self.caller);
             self.needs
                 .retain(|need| auth.check(caller, std::slice::from_ref(need), None).is_err());
-            self.record(Some(&auth_status(error)));
+            self.record(Some(&auth_error(error)));
         } else if self.record.as_ref().is_some_and(|record| record.is_due) {
-            self.record(Some(&Status::cancelled("")));
+            self.record(Some(&errors::plain(Code::Cancelled, "")));
         }
     }
 }

@@ -125,7 +125,7 @@ where
         let request = tokio::select! {
             biased;
             request = request::to_grpc(method, size, request, &call) => request?,
-            error = call.account().cut_off_error() => return Err(Status::new(error.code(), error.message())),
+            error = call.account().cut_off_error() => return Err(Status::new(error.code, error.message)),
         };
         let response = match self.grpc.call(request).await {
             Ok(response) => response,

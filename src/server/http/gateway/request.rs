@@ -14,7 +14,7 @@ use tonic::codegen::http::{HeaderMap, HeaderName, HeaderValue, Method, Request, 
 use tonic::{Code, Status};
 
 use super::parse::parse;
-use crate::api::etcd::errors::{convert, error};
+use crate::api::etcd::errors::{convert, with_etcd_text};
 use crate::gate::call_context::{TIMEOUT, admission_deadline};
 use crate::gate::methods::Size;
 use crate::memory::admission::{PREFIX_BYTES, Upload};
@@ -51,7 +51,7 @@ pub async fn to_grpc(
     let length = length.and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
     let limit = length.unwrap_or(CHUNKED_BODY_BYTES.min(bytes_max));
     if limit > bytes_max {
-        return Err(error(Code::InvalidArgument, "request is too large"));
+        return Err(with_etcd_text(Code::InvalidArgument, "request is too large").into());
     }
     let until = admission_deadline(request.headers(), Instant::now());
     let (account, is_stream) = (call.account(), method.is_server_streaming());
@@ -142,7 +142,7 @@ async fn collect(mut body: Body, bytes_max: u64, account: &Account) -> Result<By
     while let Some(frame) = body.frame().await {
         let Ok(data) = frame?.into_data() else { continue };
         if received.len().saturating_add(data.len()) as u64 > bytes_max {
-            return Err(error(Code::InvalidArgument, "request is too large"));
+            return Err(with_etcd_text(Code::InvalidArgument, "request is too large").into());
         }
         account.add(Count::ReceivedBytes, data.len() as u64);
         received.extend_from_slice(&data);

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures::future::join_all;
 use maud::Markup;
-use nezha_api::errors::{ApiError, Reason};
+use nezha_api::errors::{CallError, Reason};
 use nezha_api::v1::{ClientsRequest, ClientsResponse, GcStatusRequest, StatusRequest, StatusResponse};
 use nezha_raft::MemberInfo;
 use nezha_status::{ClockOffset, EndpointStatus, NoStatus, Report};
@@ -128,7 +128,7 @@ impl Collector {
             charts: self.charts.render(),
             gc: match gc {
                 Ok(Ok(gc)) => levels::render(&gc.0),
-                Ok(Err(status)) => note(status.message()),
+                Ok(Err(error)) => note(&error.message),
                 Err(_) => note("Reading the state of gc timed out. Check the disk of this member."),
             },
             clients: match (&old_clients, &*clients) {
@@ -179,15 +179,11 @@ impl Collector {
             if response.is_ok() {
                 self.connections.lock().insert(member.id, client);
             }
-            response.map(tonic::Response::into_inner)
+            response.map(tonic::Response::into_inner).map_err(CallError::from)
         };
-        response.map_err(|status| match ApiError::from_status(&status) {
-            ApiError {
-                reason: Some(Reason::NotReady),
-                message,
-                ..
-            } => NoStatus::Waiting(message),
-            error => NoStatus::Failed(error.message),
+        response.map_err(|error| match error.reason {
+            Some(Reason::NotReady) => NoStatus::Waiting(error.message),
+            _ => NoStatus::Failed(error.message),
         })
     }
 }

@@ -16,10 +16,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use maud::{DOCTYPE, Markup, html};
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use nezha_transport::Dialer;
 use tokio::time::{Instant, timeout_at};
-use tonic::Status;
+use tonic::Code;
 use tonic::body::Body;
 use tonic::codegen::http::request::Parts;
 use tonic::codegen::http::uri::Authority;
@@ -81,7 +81,7 @@ impl StatusPage {
     /// Responds to a request for the page or one of its assets.
     pub async fn respond(self: Arc<Self>, request: Request<Body>) -> Response<Body> {
         let (request, _body) = request.into_parts();
-        let failed = |status: Status| text(http_status(status.code()), format!("{}\n", status.message()));
+        let failed = |error: CallError| text(http_status(error.code), format!("{error}\n"));
         let mut response = self.route(request).await.unwrap_or_else(failed);
         let extra = match response.status() {
             StatusCode::UNAUTHORIZED => Some(("www-authenticate", r#"Basic realm="Nezha", charset="UTF-8""#)),
@@ -96,18 +96,20 @@ impl StatusPage {
         response
     }
 
-    async fn route(&self, mut request: Parts) -> Result<Response<Body>, Status> {
+    async fn route(&self, mut request: Parts) -> Result<Response<Body>, CallError> {
         let call: OpenCall = request.extensions.remove().expect("the port counts each call");
         call.admit(false, Instant::now() + TIMEOUT).await?;
         if !self.accepts_any_host && !is_own_host(&request, &self.advertised) {
-            return Err(Status::permission_denied(
+            return Err(errors::plain(
+                Code::PermissionDenied,
                 "unknown Host; use an IP address, localhost, or the name in --advertise-client",
             ));
         }
         // Other sites may link to the page, but must not start logins and counts in the background.
         let differs = |name, value| request.headers.get(name).is_some_and(|found| found != value);
         if differs("sec-fetch-site", "same-origin") && differs("sec-fetch-dest", "document") {
-            return Err(Status::permission_denied(
+            return Err(errors::plain(
+                Code::PermissionDenied,
                 "requests of other web pages are refused",
             ));
         }
@@ -120,12 +122,17 @@ impl StatusPage {
             "/ui/style.css" => ("text/css", include_str!("assets/style.css")),
             "/ui/refresh.js" => ("text/javascript", include_str!("assets/refresh.js")),
             "/ui/icon.svg" => ("image/svg+xml", include_str!("assets/icon.svg")),
-            _ => return Err(Status::not_found("unknown path; the status page is at /ui")),
+            _ => {
+                return Err(errors::plain(
+                    Code::NotFound,
+                    "unknown path; the status page is at /ui",
+                ));
+            }
         };
         Ok(typed(StatusCode::OK, content_type, asset.into()))
     }
 
-    async fn page(&self, mut request: Parts, call: &OpenCall) -> Result<Response<Body>, Status> {
+    async fn page(&self, mut request: Parts, call: &OpenCall) -> Result<Response<Body>, CallError> {
         let prefix = form_urlencoded::parse(request.uri.query().unwrap_or_default().as_bytes())
             .find_map(|(name, value)| (name == "prefix").then(|| value.into_owned()));
         let shown = prefix.as_deref().unwrap_or_default();

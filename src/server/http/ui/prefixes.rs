@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use lru::LruCache;
 use maud::{Markup, html};
+use nezha_api::errors::{self, CallError};
 use nezha_api::v1::{Child, Consistency, ListChildrenRequest};
 use nezha_status::usage::Usage;
-use tonic::Status;
+use tonic::Code;
 
 use super::widgets::{bar, duration, note, number, size};
 use crate::api::kv::KvHandler;
@@ -110,7 +111,7 @@ impl Prefixes {
                     }
                     (tree.render(), started.elapsed() * KEEP_FACTOR)
                 }
-                Err(status) => (note(status.message()), Duration::ZERO),
+                Err(error) => (note(&error.message), Duration::ZERO),
             };
             if is_first || next.is_none() {
                 let (mut cache, expires) = (self.cache.lock(), Instant::now() + lifetime.max(KEEP_MIN));
@@ -129,7 +130,7 @@ impl Prefixes {
         self.running.lock().remove(&query);
     }
 
-    async fn count(&self, query: &Query, prefix: Bytes) -> Result<Tree, Status> {
+    async fn count(&self, query: &Query, prefix: Bytes) -> Result<Tree, CallError> {
         let mut usage = Usage::new(ROWS_MAX);
         let mut request = ListChildrenRequest {
             prefix,
@@ -141,7 +142,8 @@ impl Prefixes {
         loop {
             let _reading = self.reading.lock().await;
             if self.running.lock()[query].1.elapsed() > UNVIEWED_MAX {
-                return Err(Status::cancelled(
+                return Err(errors::plain(
+                    Code::Cancelled,
                     "The count has stopped without viewers, and starts again.",
                 ));
             }

@@ -11,18 +11,17 @@ use std::time::{Duration, Instant};
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use lru::LruCache;
-use nezha_api::errors::{self, ApiError, Reason};
+use nezha_api::errors::{self, CallError, Reason};
 use nezha_api::etcd::AuthenticateRequest;
 use nezha_api::v1::{ClientsRequest, GcStatusRequest, ListChildrenRequest, StatusRequest};
 use nezha_store::system::auth::Caller;
 use nezha_store::txn::AuthError;
-use tonic::Status;
 
 use crate::api::Services;
 use crate::gate::any_method::RequestMessage;
 use crate::gate::call_context::CallContext;
 use crate::gate::methods::{AUTHENTICATE, CLIENTS, GC_STATUS, LIST_CHILDREN, Method, STATUS};
-use crate::gate::refusal::auth_status;
+use crate::gate::refusal::auth_error;
 use crate::platform::Mutex;
 
 /// Time after which a connection passes the gate again.
@@ -69,7 +68,7 @@ impl Viewers {
 
     /// Returns the viewer of a page with `prefix`. Errors: NOT_READY; those of a login, and of the gate for
     /// `Status`.
-    pub async fn admit(&self, mut call: CallContext, prefix: &str) -> Result<Viewer, Status> {
+    pub async fn admit(&self, mut call: CallContext, prefix: &str) -> Result<Viewer, CallError> {
         let Services { gate, node, .. } = &*self.services;
         if gate.authorizer.are_users_unknown() {
             return Err(errors::not_ready(
@@ -110,7 +109,7 @@ impl Viewers {
     }
 
     /// Returns `viewer` without the permissions that it has lost. Errors: INVALID_TOKEN.
-    pub fn recheck(&self, mut viewer: Viewer, prefix: &str) -> Result<Viewer, Status> {
+    pub fn recheck(&self, mut viewer: Viewer, prefix: &str) -> Result<Viewer, CallError> {
         let now = self.permissions(viewer.caller, prefix)?;
         viewer.sees_gc &= now.sees_gc;
         viewer.sees_clients &= now.sees_clients;
@@ -130,7 +129,7 @@ impl Viewers {
     }
 
     /// Replaces the name and the password in `call` by a token.
-    async fn log_in(&self, call: &mut CallContext) -> Result<(), Status> {
+    async fn log_in(&self, call: &mut CallContext) -> Result<(), CallError> {
         let Some(login) = call.token().and_then(basic_login) else {
             return Ok(());
         };
@@ -139,12 +138,12 @@ impl Viewers {
         let handler = |login, call| auth.authenticate(login, call);
         match gate.serve(&AUTHENTICATE, login, call.clone(), handler).await {
             Ok(response) => call.token = response.0.token.parse().ok(),
-            Err(status) => match ApiError::from_status(&status).reason {
+            Err(error) => match error.reason {
                 // A browser continues to send the password after authentication was disabled.
                 Some(Reason::AuthDisabled) => {}
-                Some(Reason::Overloaded) => return Err(status),
+                Some(Reason::Overloaded) => return Err(error),
                 // Without a leader, a wrong password has another error. The browser must still ask again.
-                _ => return Err(auth_status(AuthError::LoginFailed)),
+                _ => return Err(auth_error(AuthError::LoginFailed)),
             },
         }
         Ok(())
@@ -160,7 +159,7 @@ impl Viewers {
     }
 
     /// Returns the permissions of `caller` in the current state of this member. Errors: INVALID_TOKEN.
-    fn permissions(&self, caller: Caller, prefix: &str) -> Result<Viewer, Status> {
+    fn permissions(&self, caller: Caller, prefix: &str) -> Result<Viewer, CallError> {
         let has = |needs: Vec<_>| {
             self.services
                 .node
@@ -170,7 +169,7 @@ impl Viewers {
                 .is_ok()
         };
         if !has((STATUS.needs)(&StatusRequest::default())) {
-            return Err(auth_status(AuthError::InvalidToken));
+            return Err(auth_error(AuthError::InvalidToken));
         }
         Ok(Viewer {
             caller,

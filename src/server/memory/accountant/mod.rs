@@ -11,10 +11,9 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use futures::future::OptionFuture;
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout};
-use tonic::Status;
 
 use super::client::{Client, ClientId, Count, Counted};
 use super::fair_share::{Demand, Rounds};
@@ -278,7 +277,7 @@ impl Account {
     }
 
     /// Reserves `bytes`. Waits until `until`, but at most `--admission-timeout`. Errors: OVERLOADED.
-    pub async fn acquire(&self, purpose: Purpose, bytes: u64, until: Instant) -> Result<Permit, Status> {
+    pub async fn acquire(&self, purpose: Purpose, bytes: u64, until: Instant) -> Result<Permit, CallError> {
         if let Some(permit) = self.try_acquire(purpose, bytes) {
             return Ok(permit);
         }
@@ -295,7 +294,7 @@ impl Account {
         purpose: Purpose,
         bytes: u64,
         until: Option<Instant>,
-    ) -> Result<Permit, Status> {
+    ) -> Result<Permit, CallError> {
         match self.try_acquire(purpose, bytes) {
             Some(permit) => Ok(permit),
             // Boxed, so that the futures of the callers stay small.
@@ -304,7 +303,7 @@ impl Account {
     }
 
     /// Reserves a thread that a call may keep for a long time. Errors: see [`Account::acquire`].
-    pub async fn acquire_thread(&self, until: Instant) -> Result<Permit, Status> {
+    pub async fn acquire_thread(&self, until: Instant) -> Result<Permit, CallError> {
         // Clients must not block the check of the replicas.
         if self.id.is_member() {
             return Ok(self.charge(Purpose::Keys, 0));
@@ -317,7 +316,7 @@ impl Account {
         THREAD_BYTES.max(self.accountant().budget / SCAN_THREADS_MAX as u64 * 2)
     }
 
-    async fn wait(&self, purpose: Purpose, bytes: u64, until: Option<Instant>) -> Result<Permit, Status> {
+    async fn wait(&self, purpose: Purpose, bytes: u64, until: Option<Instant>) -> Result<Permit, CallError> {
         let accountant = self.accountant();
         let is_new = matches!(purpose, Purpose::Call | Purpose::Stream);
         let is_late = until.is_some_and(|until| Instant::now() >= until);
@@ -369,7 +368,7 @@ impl Account {
     }
 
     /// Adds `bytes` to [`Count::Input`], if this connection may have them. Errors: OVERLOADED.
-    pub fn count_input(&self, bytes: u64) -> Result<Counted, Status> {
+    pub fn count_input(&self, bytes: u64) -> Result<Counted, CallError> {
         let (accountant, input) = (self.accountant(), self.get(Count::Input));
         let is_above_share = accountant.is_exhausted() && input > accountant.share() / 2;
         if input + bytes <= INPUT_BYTES_MAX && !is_above_share {
@@ -380,7 +379,7 @@ impl Account {
     }
 
     /// Returns the error for a call whose `bytes` are not available.
-    pub fn overloaded(&self, bytes: u64) -> Status {
+    pub fn overloaded(&self, bytes: u64) -> CallError {
         let (accountant, held) = (self.accountant(), self.get(Count::Memory));
         let what = format!(
             "clients hold all {} bytes of memory (--client-memory-bytes); this connection holds {held}, and \
@@ -391,7 +390,7 @@ impl Account {
     }
 
     /// Waits until this connection is cut off, and returns the error for its calls that have changed nothing.
-    pub async fn cut_off_error(&self) -> Status {
+    pub async fn cut_off_error(&self) -> CallError {
         errors::overloaded(&self.accountant().node, self.cut_off.wait().await, RETRY_AFTER)
     }
 

@@ -3,7 +3,7 @@
 
 use futures::FutureExt;
 use futures::future::join_all;
-use nezha_api::errors::{ApiError, Reason};
+use nezha_api::errors::Reason;
 use tokio::time::sleep;
 
 use super::*;
@@ -18,7 +18,7 @@ fn accounts<const N: usize>() -> [Account; N] {
     std::array::from_fn(|n| accountant.open(format!("client {n}"), String::new()))
 }
 
-async fn acquire(account: &Account, bytes: u64) -> Result<Permit, Status> {
+async fn acquire(account: &Account, bytes: u64) -> Result<Permit, CallError> {
     account
         .acquire(Purpose::Response, bytes, Instant::now() + 100 * WAIT)
         .await
@@ -47,7 +47,7 @@ async fn a_lone_connection_uses_the_whole_budget_and_is_not_cut_off_for_its_own_
     let permits: Vec<_> = std::iter::from_fn(|| lone.try_acquire(Purpose::Response, MIB)).collect();
     assert_eq!(permits.len() as u64 * MIB, BUDGET);
     let refused = acquire(lone, MIB).await.unwrap_err();
-    assert_eq!(ApiError::from_status(&refused).reason, Some(Reason::Overloaded));
+    assert_eq!(refused.reason, Some(Reason::Overloaded));
     assert!(cut_off(all).is_empty());
     drop(permits);
     assert_eq!(lone.accountant().refresh(), 1);

@@ -5,10 +5,9 @@ use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use nezha_store::data_dir::Identity;
 use nezha_transport::{CLUSTER_ID_HEADER, FROM_HEADER, TO_HEADER, header_number};
-use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{HeaderMap, Request, Response};
@@ -38,7 +37,7 @@ impl<S> AddresseeCheck<S> {
     }
 }
 
-fn check(identity: &Identity, headers: &HeaderMap) -> Result<(), Status> {
+fn check(identity: &Identity, headers: &HeaderMap) -> Result<(), CallError> {
     let cluster = header_number(headers, CLUSTER_ID_HEADER);
     let to = header_number(headers, TO_HEADER);
     let difference = if ![0, identity.cluster_id].contains(&cluster) {
@@ -73,7 +72,7 @@ where
         let Some(identity) = self.identity.get() else {
             // The router may keep the request until this node has started, possibly as another member than
             // the caller expects.
-            return reject(self.phase.status(&self.name));
+            return reject(self.phase.error(&self.name));
         };
         let response = match check(identity, request.headers()) {
             Ok(()) => self.router.call(request),

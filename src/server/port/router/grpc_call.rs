@@ -7,9 +7,11 @@ use bytes::Bytes;
 use futures::{FutureExt, Stream, TryFutureExt, TryStreamExt, stream};
 use http_body::Frame;
 use http_body_util::BodyExt;
+use nezha_api::MESSAGE_BYTES_MAX;
 use nezha_api::chunks::{COPIED_BYTES_MAX, EncodeChunks, encode_stream};
 use nezha_api::codec::{AnyCodec, AnyMessage, Decode, SizedCodec};
-use nezha_api::{MESSAGE_BYTES_MAX, errors};
+use nezha_api::errors::{self, CallError};
+use nezha_store::KEY_BYTES_MAX;
 use prost::Message;
 use tonic::body::Body;
 use tonic::codec::Codec;
@@ -33,7 +35,6 @@ use crate::memory::response_writer::grpc_body;
 use crate::memory::{Account, Admitted, Permit};
 use crate::metrics::calls::CallMetrics;
 use crate::platform::Mutex;
-use nezha_store::KEY_BYTES_MAX;
 
 /// Maximum difference between the sizes of a message and its value: key, precondition, field headers. It also
 /// admits values slightly above the limit, so that the validation can return an error with exact sizes.
@@ -49,7 +50,7 @@ const COMPRESSED_BYTES_MAX: u64 = 256 << 10;
 
 pub(super) type ResponseFuture = BoxFuture<Response<Body>, Infallible>;
 type UnaryHandler =
-    Box<dyn FnOnce(AnyMessage, CallContext) -> BoxFuture<tonic::Response<AnyMessage>, Status> + Send>;
+    Box<dyn FnOnce(AnyMessage, CallContext) -> BoxFuture<tonic::Response<AnyMessage>, CallError> + Send>;
 
 /// A body that tonic does not encode, in the extensions of a response with an empty message.
 #[derive(Clone)]
@@ -68,6 +69,11 @@ fn encoded_response<A: Default>(body: Body, is_streamed: bool) -> tonic::Respons
         .extensions_mut()
         .insert(EncodedBody { body, is_streamed });
     response
+}
+
+/// Returns the response to a call that has failed.
+pub(super) fn error_response(error: CallError) -> Response<Body> {
+    Status::from(error).into_http()
 }
 
 /// Returns the limit of the requests of a method.
@@ -94,19 +100,19 @@ pub(super) fn request_limit(size: Size, value_bytes_max: u64) -> MessageLimit {
     }
 }
 
-fn value_request_too_large(actual: u64, limit: u64) -> Status {
+fn value_request_too_large(actual: u64, limit: u64) -> CallError {
     let size = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
     errors::request_too_large(size(actual), size(limit.saturating_sub(ENVELOPE_BYTES)))
 }
 
-fn pipeline_request_too_large(actual: u64, limit: u64) -> Status {
+fn pipeline_request_too_large(actual: u64, limit: u64) -> CallError {
     errors::invalid_request(
         "message",
         &format!("has {actual} bytes, limit {limit} on a pipeline; use KvService for larger values"),
     )
 }
 
-fn message_too_large(actual: u64, limit: u64) -> Status {
+fn message_too_large(actual: u64, limit: u64) -> CallError {
     errors::invalid_request("message", &format!("has {actual} bytes, limit {limit}"))
 }
 
@@ -128,7 +134,7 @@ impl GrpcCall {
     where
         Q: RequestMessage,
         R: UnaryResponse<Message: Message + 'static>,
-        F: Future<Output = Result<R, Status>> + Send + 'static,
+        F: Future<Output = Result<R, CallError>> + Send + 'static,
     {
         let erase = |response: R| response.into_response().map(AnyMessage::new);
         let handler =
@@ -141,7 +147,7 @@ impl GrpcCall {
         let mut handler = Some(handler);
         let service = service_fn(move |request: tonic::Request<AnyMessage>| {
             let (call, handler) = (CallContext::of(&request), handler.take());
-            handler.expect("a unary call has one request")(request.into_inner(), call)
+            handler.expect("a unary call has one request")(request.into_inner(), call).err_into()
         });
         let mut grpc = self.grpc(AnyCodec(decode));
         self.serve(|request| Box::pin(async move { Ok(grpc.unary(service, request).await) }))
@@ -156,11 +162,13 @@ impl GrpcCall {
         Q: Message + Default + 'static,
         A: Message + 'static,
         S: Stream<Item = Result<A, Status>> + Send + 'static,
-        F: Future<Output = Result<S, Status>> + Send + 'static,
+        F: Future<Output = Result<S, CallError>> + Send + 'static,
     {
         let service = service_fn(move |request: tonic::Request<Streaming<Q>>| {
             let call = CallContext::of_stream(&request);
-            handler(request.into_inner(), call).map_ok(tonic::Response::new)
+            handler(request.into_inner(), call)
+                .map_ok(tonic::Response::new)
+                .err_into()
         });
         let mut grpc = self.grpc(SizedCodec::default());
         self.serve(|request| Box::pin(async move { Ok(grpc.streaming(service, request).await) }))
@@ -173,7 +181,7 @@ impl GrpcCall {
     ) -> ResponseFuture
     where
         Q: Message + Default + 'static,
-        F: Future<Output = Result<Body, Status>> + Send + 'static,
+        F: Future<Output = Result<Body, CallError>> + Send + 'static,
     {
         let bytes_max = usize::try_from(self.limit.message_bytes_max).ok();
         let is_gzip = self.is_gzip();
@@ -189,7 +197,7 @@ impl GrpcCall {
             let call = CallContext::of_stream(&tonic::Request::from_http(Request::from_parts(parts, ())));
             let body = handler(requests, call, permits);
             Box::pin(async move {
-                let mut response = body.await.map_or_else(Status::into_http, Response::new);
+                let mut response = body.await.map_or_else(error_response, Response::new);
                 response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
                 Ok(response)
             })
@@ -345,5 +353,5 @@ async fn respond(
 /// new error states that nothing was proposed.
 fn decode_error(status: &Status, permit: &PermitSlot) -> Option<Status> {
     let bare = status.code() == Code::Internal && status.details().is_empty();
-    (bare && !permit.was_taken()).then(|| errors::invalid_request("message", status.message()))
+    (bare && !permit.was_taken()).then(|| errors::invalid_request("message", status.message()).into())
 }

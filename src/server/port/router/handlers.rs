@@ -6,24 +6,23 @@ use std::sync::Arc;
 use futures::{StreamExt, TryFutureExt, stream};
 use http_body_util::{BodyExt, StreamBody};
 use nezha_api::codec::{AnyMessage, Decode};
+use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::{
     AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, TxnRequest, TxnResponse,
 };
 use nezha_api::v1::{ImportRequest, ImportResponse};
-use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic_health::pb::health_server::HealthServer;
 use tower::Service;
 
-use super::grpc_call::{GrpcCall, ResponseFuture, UnaryResponse, request_limit, zero_copy_response};
-use crate::api::Services;
-use crate::api::etcd;
+use super::grpc_call::{
+    GrpcCall, ResponseFuture, UnaryResponse, error_response, request_limit, zero_copy_response,
+};
 use crate::api::health::HealthHandler;
-use crate::api::keep_alive;
 use crate::api::lock::LockCall;
-use crate::api::pipeline;
 use crate::api::txn::{TxnReply, admit_list_bytes, admit_lists};
+use crate::api::{Services, etcd, keep_alive, pipeline};
 use crate::gate::any_method::{AnyMethod, RequestMessage};
 use crate::gate::auth::Authorization;
 use crate::gate::call_context::{CallContext, Origin};
@@ -215,7 +214,7 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
     all.add(&methods::STANDARD, move |services, call| {
         call.serve(|request| {
             let response = serve_standard(services, standard.clone(), request);
-            Box::pin(async { Ok(response.await.unwrap_or_else(Status::into_http)) })
+            Box::pin(async { Ok(response.await.unwrap_or_else(error_response)) })
         })
     });
 
@@ -306,7 +305,7 @@ impl Registry {
                 tokio::select! {
                     biased;
                     reply = handler(LockCall::new(services, call), request) => reply,
-                    status = authorization.revoked(), if waits => Err(status),
+                    error = authorization.revoked(), if waits => Err(error),
                 }
             })
         });
@@ -314,13 +313,13 @@ impl Registry {
 }
 
 /// Serves a read on this member. A streamed response ends if the caller loses its permission.
-async fn read<Q: RequestMessage, A, F: Future<Output = Result<TxnReply<A>, Status>>>(
+async fn read<Q: RequestMessage, A, F: Future<Output = Result<TxnReply<A>, CallError>>>(
     gate: &Gate,
     method: &Method<Q>,
     request: Q,
     mut call: CallContext,
     handler: impl FnOnce(Q, CallContext) -> F,
-) -> Result<TxnReply<A>, Status> {
+) -> Result<TxnReply<A>, CallError> {
     let (mut authorization, is_etcd) = (gate.admit(method.with(&request), &mut call).await?, call.is_etcd);
     Ok(match authorization.finish(handler(request, call).await)? {
         TxnReply::Streamed(body) => TxnReply::Streamed(until_revoked(body, authorization, is_etcd)),
@@ -334,12 +333,12 @@ fn until_revoked(body: Body, authorization: Authorization, is_etcd: bool) -> Bod
         let frame = tokio::select! {
             biased;
             frame = body.frame() => authorization.recheck().and(Ok(frame?)),
-            status = authorization.revoked() => Err(status),
+            error = authorization.revoked() => Err(error),
         };
         Some(match frame {
             Ok(frame) => (frame, Some((body, authorization))),
-            Err(status) if is_etcd => (trailers(&etcd::convert(status)), None),
-            Err(status) => (trailers(&status), None),
+            Err(error) if is_etcd => (trailers(&etcd::convert(error)), None),
+            Err(error) => (trailers(&error.into()), None),
         })
     });
     Body::new(StreamBody::new(frames.fuse()))
@@ -370,8 +369,7 @@ async fn compact(
         .await?;
     if request.physical && call.origin == Origin::Client {
         // Without details, which would state that the call has changed nothing.
-        let failed =
-            |status: Status| Status::new(status.code(), format!("compacted, but {}", status.message()));
+        let failed = |error: CallError| errors::plain(error.code, format!("compacted, but {error}"));
         services
             .maintenance
             .reclaim(request.revision.max(0).cast_unsigned(), &call)
@@ -386,7 +384,7 @@ async fn txn(
     services: Arc<Services>,
     request: TxnRequest,
     call: CallContext,
-) -> Result<TxnReply<TxnResponse>, Status> {
+) -> Result<TxnReply<TxnResponse>, CallError> {
     let Services { gate, txn, .. } = &*services;
     let _lists = admit_lists(&request, &call)?;
     if (methods::TXN.access)(&request) == Access::Local {
@@ -422,7 +420,7 @@ async fn serve_standard(
     services: Arc<Services>,
     mut standard: tonic::service::Routes,
     request: Request<Body>,
-) -> Result<Response<Body>, Status> {
+) -> Result<Response<Body>, CallError> {
     let (parts, body) = request.into_parts();
     let call = CallContext::of_stream(&tonic::Request::from_http(Request::from_parts(parts.clone(), ())));
     services.gate.route(methods::STANDARD.with(&()), &call)?;

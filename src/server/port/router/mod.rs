@@ -14,14 +14,14 @@ use std::sync::{Arc, OnceLock};
 use std::task::{Context as TaskContext, Poll};
 use std::time::Duration;
 
+use nezha_api::errors::CallError;
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response, Version, header};
 use tonic::{Code, Status};
 
-use crate::api::Services;
-use crate::api::etcd;
+use crate::api::{Services, etcd};
 use crate::gate::call_context::{ENCODING, Origin, admission_deadline, is_etcd};
 use crate::gate::read_point::LEADER_WAIT;
 use crate::http::endpoints::HttpEndpoints;
@@ -31,7 +31,7 @@ use crate::memory::Purpose;
 use crate::memory::response_body::{CALL_BYTES, OpenCall};
 use crate::metrics::calls::CallMetrics;
 use crate::node_state::StartPhase;
-use grpc_call::{GrpcCall, ResponseFuture};
+use grpc_call::{GrpcCall, ResponseFuture, error_response};
 use handlers::{Handler, handlers};
 
 pub use addressee::AddresseeCheck;
@@ -80,8 +80,8 @@ impl Router {
     }
 
     /// Returns the error for a call before [`Router::open`].
-    fn starting(&self) -> Status {
-        self.phase.status(&self.name)
+    fn starting(&self) -> CallError {
+        self.phase.error(&self.name)
     }
 
     /// Serves `services` and `page` from now on. Later calls change nothing.
@@ -108,7 +108,8 @@ fn open_call(request: &Request<Body>) -> OpenCall {
     call.expect("the port counts each call")
 }
 
-fn reject(status: Status) -> ResponseFuture {
+fn reject(error: impl Into<Status>) -> ResponseFuture {
+    let status = error.into();
     Box::pin(async move { Ok(status.into_http()) })
 }
 
@@ -188,7 +189,7 @@ impl Router {
             return match self.open.get() {
                 Some(_) if is_gateway => Gateway::new(self.clone()).call(request),
                 None if is_gateway => {
-                    let response = gateway::error_response(&self.starting());
+                    let response = gateway::error_response(&self.starting().into());
                     Box::pin(async { Ok(response) })
                 }
                 _ => self.http.call(request),
@@ -219,9 +220,9 @@ impl Router {
         Box::pin(async move {
             let (call, arrived) = (open_call(&request), metrics.arrived);
             let until = admission_deadline(request.headers(), arrived);
-            if let Err(status) = call.admit(handler.is_endless, until).await {
-                metrics.finish(status.code());
-                return Ok(status.into_http());
+            if let Err(error) = call.admit(handler.is_endless, until).await {
+                metrics.finish(error.code);
+                return Ok(error_response(error));
             }
             let grpc_call = GrpcCall {
                 request,

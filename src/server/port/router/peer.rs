@@ -19,6 +19,7 @@ use tonic::server::Grpc;
 use tonic::{Code, Status, Streaming};
 use tower::service_fn;
 
+use super::grpc_call::error_response;
 use super::{ResponseFuture, Router, is_grpc, reject};
 use crate::gate::call_context::{CLIENT, CUT_OFF, LEADER_REVISION, Origin, REQUEST_BYTES};
 use crate::gate::methods::{RAFT_SERVICE, is_for_new_nodes};
@@ -94,7 +95,7 @@ impl PeerRouter {
                 biased;
                 response = response => response?,
                 why = call.account().cut_off.wait() => {
-                    errors::outcome_unknown(&services.node.name, why).into_http()
+                    error_response(errors::outcome_unknown(&services.node.name, why))
                 }
             };
             if call.account().cut_off.initialized() {
@@ -166,9 +167,10 @@ impl Service<Request<Body>> for PeerRouter {
             return reject(match status.code() {
                 Code::Unavailable => errors::not_ready(name, status.message()),
                 // The caller is a client.
-                Code::InvalidArgument => {
-                    Status::unimplemented(format!("this is a peer port: {}", status.message()))
-                }
+                Code::InvalidArgument => errors::plain(
+                    Code::Unimplemented,
+                    format!("this is a peer port: {}", status.message()),
+                ),
                 _ => errors::invalid_state(name, status.message(), None),
             });
         }

@@ -34,7 +34,7 @@ async fn put(body: &'static str) -> Status {
         metrics: CallMetrics::start("", Instant::now()),
         account: Account::internal(),
     };
-    let handler = |_: PutRequest, _| async { Reply::<PutResponse>::Err(Status::internal("handler")) };
+    let handler = |_: PutRequest, _| async { Reply::<PutResponse>::Err(Status::internal("handler").into()) };
     let response = call.unary(handler).await.unwrap();
     Status::from_header_map(response.headers()).unwrap()
 }

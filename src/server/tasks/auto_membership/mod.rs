@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use nezha_api::peer::{IdentifyRequest, JoinRequest, JoinResponse, Promotion};
 use nezha_api::v1::{StatusRequest, StatusResponse};
 use nezha_raft::{MemberAddrs, MemberInfo, RaftHandle, ServerState};
@@ -26,7 +26,7 @@ use nezha_store::data_dir::Identity;
 use nezha_transport::Dialer;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
-use tonic::Status;
+use tonic::Code;
 
 use super::scrub::{Scrubber, VoterScrubs};
 use crate::config::Config;
@@ -88,7 +88,7 @@ impl AutoMembership {
     /// there is one. A node that was added by its peer address keeps that id.
     ///
     /// Errors: INVALID_STATE with the reason if the node must wait.
-    pub async fn join(&self, request: JoinRequest, deadline: Instant) -> Result<JoinResponse, Status> {
+    pub async fn join(&self, request: JoinRequest, deadline: Instant) -> Result<JoinResponse, CallError> {
         let mut node = MemberAddrs {
             name: request.name.clone(),
             peer_addr: request.peer_addr.clone(),
@@ -167,7 +167,7 @@ impl AutoMembership {
     }
 
     /// Checks that a new read replica does not take a name that scaling needs for a voter.
-    pub fn check_read_replica_name(&self, node: &MemberAddrs) -> Result<(), Status> {
+    pub fn check_read_replica_name(&self, node: &MemberAddrs) -> Result<(), CallError> {
         let ordinal = self
             .size
             .as_ref()
@@ -179,7 +179,7 @@ impl AutoMembership {
         Ok(())
     }
 
-    async fn lock(&self, deadline: Instant) -> Result<MutexGuard<'_, ()>, Status> {
+    async fn lock(&self, deadline: Instant) -> Result<MutexGuard<'_, ()>, CallError> {
         let locked = timeout_at(deadline, self.changing.lock()).await;
         locked.map_err(|_| errors::timed_out(&self.node.name, "another membership change"))
     }
@@ -333,9 +333,9 @@ impl AutoMembership {
     pub async fn run(self: Arc<Self>) {
         while self.node.check_not_stopping().is_ok() {
             let is_leader = self.node.raft.metrics().role == ServerState::Leader;
-            if is_leader && let Err(status) = self.step().await.and(self.remove_corrupt().await) {
+            if is_leader && let Err(error) = self.step().await.and(self.remove_corrupt().await) {
                 tracing::warn!(
-                    error = status.message(),
+                    %error,
                     "automatic membership change failed, retrying"
                 );
                 sleep(RETRY_DELAY).await;
@@ -345,7 +345,7 @@ impl AutoMembership {
     }
 
     /// Removes a member with a corrupt index, under the same conditions as one that lost its data.
-    async fn remove_corrupt(&self) -> Result<(), Status> {
+    async fn remove_corrupt(&self) -> Result<(), CallError> {
         if !self.is_enabled {
             return Ok(());
         }
@@ -371,7 +371,7 @@ impl AutoMembership {
     }
 
     /// Makes the next change, if one is due.
-    async fn step(&self) -> Result<(), Status> {
+    async fn step(&self) -> Result<(), CallError> {
         let deadline = Instant::now() + CHANGE_TIMEOUT;
         let _changing = self.lock(deadline).await?;
         let raft = &self.node.raft;
@@ -399,7 +399,7 @@ impl AutoMembership {
         let surplus = self
             .surplus(&metrics.members)
             .await
-            .map_err(Status::unavailable)?;
+            .map_err(|text| errors::plain(Code::Unavailable, text))?;
         if surplus.iter().any(|member| member.id == self.node.node_id) {
             return self.transfer_leadership(&metrics.members, &surplus).await;
         }
@@ -437,14 +437,14 @@ impl AutoMembership {
         &self,
         members: &[MemberInfo],
         surplus: &[&MemberInfo],
-    ) -> Result<(), Status> {
+    ) -> Result<(), CallError> {
         let stays = |member: &&MemberInfo| member.voter && surplus.iter().all(|other| other.id != member.id);
         let mut voters: Vec<&MemberInfo> = members.iter().filter(stays).collect();
         voters.sort_by_key(|voter| Reverse(voter.matched));
-        let mut result = Err(Status::failed_precondition("all voters are surplus"));
+        let mut result = Err(errors::plain(Code::FailedPrecondition, "all voters are surplus"));
         for voter in voters {
             let transferred = self.node.raft.transfer_leader(Some(voter.id)).await;
-            result = transferred.map_err(|error| self.changes.failure_status(&voter.node.name, error));
+            result = transferred.map_err(|error| self.changes.call_error(&voter.node.name, error));
             if result.is_ok() {
                 tracing::info!(
                     to = voter.node.name,

@@ -3,31 +3,26 @@
 
 use std::ops::Bound;
 
-use nezha_api::errors::{ApiError, Reason};
-
 use bytes::Bytes;
+use nezha_api::errors::Reason;
 use nezha_api::v1::ScanRequest;
 
 use super::*;
 use crate::api::kv::import::validate_revision;
 use crate::gate::key_ranges::scan_range as range;
 
-fn reason(status: &Status) -> Option<Reason> {
-    ApiError::from_status(status).reason
-}
-
 #[test]
 fn keys_and_values_are_held_to_their_limits() {
     assert!(key(b"k").is_ok() && key(&[0; 8 << 10]).is_ok());
-    assert_eq!(reason(&key(b"").unwrap_err()), Some(Reason::KeyEmpty));
-    let error = ApiError::from_status(&key(&[0; (8 << 10) + 1]).unwrap_err());
+    assert_eq!(key(b"").unwrap_err().reason, Some(Reason::KeyEmpty));
+    let error = key(&[0; (8 << 10) + 1]).unwrap_err();
     assert_eq!(
         (error.reason, error.limit),
         (Some(Reason::KeyTooLarge), Some(8 << 10))
     );
     assert!(error.message.contains("8193"), "{}", error.message);
     assert!(value(&[0; 16], 16).is_ok() && value(b"", 16).is_ok());
-    let error = ApiError::from_status(&value(&[0; 17], 16).unwrap_err());
+    let error = value(&[0; 17], 16).unwrap_err();
     assert_eq!(
         (error.reason, error.limit),
         (Some(Reason::ValueTooLarge), Some(16))
@@ -57,7 +52,7 @@ fn preconditions_that_mean_nothing_are_rejected_by_field() {
         ),
         (None, "precondition"),
     ] {
-        let error = ApiError::from_status(&precondition(Some(&wire(condition))).unwrap_err());
+        let error = precondition(Some(&wire(condition))).unwrap_err();
         assert_eq!(error.reason, Some(Reason::InvalidRequest));
         assert_eq!(error.violations[0].0, field);
     }
@@ -66,7 +61,7 @@ fn preconditions_that_mean_nothing_are_rejected_by_field() {
 #[test]
 fn unknown_read_levels_are_rejected() {
     assert!(!is_stale(0).unwrap() && !is_stale(1).unwrap() && is_stale(2).unwrap());
-    assert_eq!(reason(&is_stale(9).unwrap_err()), Some(Reason::InvalidRequest));
+    assert_eq!(is_stale(9).unwrap_err().reason, Some(Reason::InvalidRequest));
 }
 
 fn scan(
@@ -137,7 +132,7 @@ fn ranges_that_hold_no_key_are_rejected_by_field() {
         (scan("b", "", "", "c", false), "resume_key"),
         (scan("b", "", "", "a", true), "resume_key"),
     ] {
-        let error = ApiError::from_status(&range(&request).unwrap_err());
+        let error = range(&request).unwrap_err();
         assert_eq!(error.reason, Some(Reason::InvalidRange), "{request:?}");
         assert_eq!(error.violations[0].0, field, "{request:?}");
     }
@@ -145,14 +140,14 @@ fn ranges_that_hold_no_key_are_rejected_by_field() {
         prefix: vec![1; (8 << 10) + 2].into(),
         ..ScanRequest::default()
     };
-    assert_eq!(reason(&range(&long).unwrap_err()), Some(Reason::InvalidRange));
+    assert_eq!(range(&long).unwrap_err().reason, Some(Reason::InvalidRange));
 }
 
 #[test]
 fn the_revision_of_an_import_is_limited() {
     validate_revision(1 << 52).unwrap();
     for revision in [(1 << 52) + 1, u64::MAX] {
-        let status = validate_revision(revision).unwrap_err();
-        assert!(status.message().contains("exceeds 2^52"), "{status}");
+        let error = validate_revision(revision).unwrap_err();
+        assert!(error.message.contains("exceeds 2^52"), "{error}");
     }
 }
