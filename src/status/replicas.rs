@@ -21,7 +21,49 @@ const INDEX_TIMEOUT: Duration = Duration::from_secs(5);
 /// The response of one member.
 pub type HashResult = Result<HashResponse, ClientError>;
 
-/// Hashes all replicas at one log index.
+/// The replicas that [`hash_at_common_index`] compares.
+#[allow(async_fn_in_trait, reason = "callers know the types")]
+pub trait Replicas {
+    /// Why a replica has returned no hash.
+    type Error;
+
+    /// Returns the highest log index that a replica may have applied.
+    async fn applied_index(&self) -> u64;
+
+    /// Sends `request` to each replica.
+    async fn hash_each(&self, request: HashRequest) -> Vec<Result<HashResponse, Self::Error>>;
+
+    /// Whether `results` need no further attempt.
+    fn is_final(&self, results: &[Result<HashResponse, Self::Error>]) -> bool;
+}
+
+/// Returns the hash of a range at one log index, for each replica.
+///
+/// During writes, members apply at different times. So the index is slightly ahead of all members, and
+/// further ahead if a member has already passed it.
+pub async fn hash_at_common_index<R: Replicas>(
+    replicas: &R,
+    range: &HashRequest,
+) -> Vec<Result<HashResponse, R::Error>> {
+    let mut results = Vec::new();
+    for attempt in 0..ATTEMPTS_MAX {
+        let before = Sample::of(replicas).await;
+        sleep(SAMPLE_INTERVAL).await;
+        let request = HashRequest {
+            applied_index: Sample::of(replicas)
+                .await
+                .target_index(&before, LEAD * (1 << attempt)),
+            ..range.clone()
+        };
+        results = replicas.hash_each(request).await;
+        if replicas.is_final(&results) {
+            break;
+        }
+    }
+    results
+}
+
+/// The replicas at their client ports, for kvctl and the fault harness.
 pub struct Comparer {
     /// Client for hashes, with a long timeout.
     pub hash_client: Client,
@@ -80,34 +122,21 @@ pub enum HashComparison {
     Inconclusive,
 }
 
-impl Comparer {
-    /// Returns the hash of a range at one log index, for each replica.
-    ///
-    /// During writes, members apply at different times. So the index is slightly ahead of all members, and
-    /// further ahead if a member has already passed it.
-    pub async fn hashes(&self, range: &HashRequest) -> Vec<HashResult> {
-        let mut lead = LEAD;
-        let mut results = Vec::new();
-        let mut sample = self.sample().await;
-        for _ in 0..ATTEMPTS_MAX {
-            let before = sample;
-            sleep(SAMPLE_INTERVAL).await;
-            sample = self.sample().await;
-            results = self.hashes_at(range, sample.target_index(&before, lead)).await;
-            lead *= 2;
-            if !results.iter().any(is_retryable) {
-                break;
-            }
-        }
-        results
+impl Replicas for Comparer {
+    type Error = ClientError;
+
+    async fn applied_index(&self) -> u64 {
+        let requests = self
+            .members
+            .iter()
+            .map(|member| self.client.status(&member.endpoint));
+        let statuses = join_all(requests).await;
+        let applied = statuses.iter().flatten().map(|(_, status)| status.applied_index);
+        applied.max().unwrap_or(0)
     }
 
-    async fn hashes_at(&self, range: &HashRequest, index: u64) -> Vec<HashResult> {
-        let request = HashRequest {
-            applied_index: index,
-            wait_ms: INDEX_TIMEOUT.as_millis() as u64,
-            ..range.clone()
-        };
+    async fn hash_each(&self, mut request: HashRequest) -> Vec<HashResult> {
+        request.wait_ms = INDEX_TIMEOUT.as_millis() as u64;
         let hash = async |member: &Addressee| {
             let (header, hash) = self.hash_client.hash(&member.endpoint, request.clone()).await?;
             member.check(&header, &hash.name).map(|()| hash)
@@ -115,18 +144,8 @@ impl Comparer {
         join_all(self.members.iter().map(hash)).await
     }
 
-    /// Returns the highest applied index of all members.
-    async fn sample(&self) -> Sample {
-        let requests = self
-            .members
-            .iter()
-            .map(|member| self.client.status(&member.endpoint));
-        let statuses = join_all(requests).await;
-        let applied = statuses.iter().flatten().map(|(_, status)| status.applied_index);
-        Sample {
-            applied: applied.max().unwrap_or(0),
-            at: Instant::now(),
-        }
+    fn is_final(&self, results: &[HashResult]) -> bool {
+        !results.iter().any(is_retryable)
     }
 }
 
@@ -138,6 +157,13 @@ struct Sample {
 }
 
 impl Sample {
+    async fn of(replicas: &impl Replicas) -> Self {
+        Self {
+            applied: replicas.applied_index().await,
+            at: Instant::now(),
+        }
+    }
+
     /// Extrapolates the index that will be applied after `lead`, from the apply rate since `before`.
     fn target_index(&self, before: &Sample, lead: Duration) -> u64 {
         let entries = self.applied.saturating_sub(before.applied);

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 use nezha_api::v1::HashRequest;
 use nezha_client::{Client, ClientOptions};
-use nezha_status::replicas::{Addressee, Comparer, HashComparison, HashResult, compare_hashes};
+use nezha_status::replicas::{
+    Addressee, Comparer, HashComparison, HashResult, compare_hashes, hash_at_common_index,
+};
 use tokio::runtime::Handle;
 
 use crate::cluster::tls;
@@ -55,7 +57,7 @@ pub fn compare(runtime: &Handle, members: &[(String, String)]) -> Result<Replica
     };
     let started = Instant::now();
     loop {
-        let results = runtime.block_on(comparer.hashes(&request));
+        let results = runtime.block_on(hash_at_common_index(&comparer, &request));
         let texts: Vec<String> = members.iter().zip(&results).map(describe).collect();
         return Ok(match compare_hashes(&results) {
             HashComparison::Equal => Replicas::Equal {

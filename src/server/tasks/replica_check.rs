@@ -12,11 +12,11 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
 use nezha_api::errors::{ApiError, CallError, Reason};
 use nezha_api::v1::{Agreement, HashRequest, HashResponse};
-use nezha_status::replicas::majority_hash;
+use nezha_raft::MemberInfo;
+use nezha_status::replicas::{Replicas, hash_at_common_index, majority_hash};
 use nezha_store::Difference;
 use nezha_transport::Dialer;
 use tokio::time::{sleep, timeout};
-use tonic::Status;
 
 use crate::membership::member_client;
 use crate::node_state::NodeState;
@@ -31,14 +31,10 @@ const CLEARING_INTERVAL: Duration = Duration::from_millis(100);
 const RANGE_KEYS: u64 = 20_000;
 /// Maximum time for the members to reach the log index at which they are compared.
 const WAIT_MS: u64 = 1_000;
-/// Initial distance to this log index while the members receive writes.
-const AHEAD_MIN: u64 = 16;
 /// Timeouts of connecting to a member, and of its hash.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const HASH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Attempts for one range while missing hashes prevent a majority, and the delay between them. A member may
-/// only be restarting.
-const ATTEMPTS: u32 = 5;
+/// Delay after an attempt in which missing hashes prevent a majority. A member may only be restarting.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Hashes a range of this member within a timeout, as the call `Hash` does.
@@ -51,8 +47,6 @@ pub struct ReplicaCheck {
     own_hash: OwnHash,
     dialer: Dialer,
     pass: Pass,
-    /// Distance from the committed log index to the one at which the members are compared.
-    ahead: u64,
 }
 
 /// Progress through keys, history and system table. The shorter ones start again until all are complete.
@@ -95,6 +89,9 @@ impl Pass {
     }
 }
 
+/// The hash of a member, or the reason with which it has failed.
+type HashResult = Result<HashResponse, Option<Reason>>;
+
 /// The hashes of one range at one log index.
 struct Comparison {
     ours: HashResponse,
@@ -103,6 +100,21 @@ struct Comparison {
 }
 
 impl Comparison {
+    /// `results` has the result of this member, followed by those of the other voters. Returns `None` if this
+    /// member has no hash, or if too many members had already passed the log index.
+    fn new(is_voter: bool, results: &[HashResult]) -> Option<Self> {
+        let members = results.iter().enumerate();
+        let members = members
+            .map(|(at, hash)| (at > 0 || is_voter, hash.clone().ok()))
+            .collect();
+        let comparison = Self {
+            ours: results[0].clone().ok()?,
+            members,
+        };
+        let is_too_early = results.contains(&Err(Some(Reason::InvalidState)));
+        (!is_too_early || comparison.majority().is_some()).then_some(comparison)
+    }
+
     fn majority(&self) -> Option<&Bytes> {
         majority_hash(self.members.iter().map(|(voter, hash)| (*voter, hash.as_ref())))
     }
@@ -176,7 +188,6 @@ impl ReplicaCheck {
             own_hash,
             dialer,
             pass: Pass::default(),
-            ahead: 0,
         }
     }
 
@@ -223,38 +234,9 @@ impl ReplicaCheck {
     }
 
     /// Returns the hashes of the current range; `None` if the members have reached no common log index.
-    async fn compare(&mut self) -> Option<Comparison> {
-        for _ in 1..ATTEMPTS {
-            let is_final = |found: &Comparison| found.majority().is_some() || found.has_all_voters();
-            if let Some(comparison) = self.try_compare().await.filter(is_final) {
-                return Some(comparison);
-            }
-            sleep(RETRY_DELAY).await;
-        }
-        self.try_compare().await
-    }
-
-    async fn try_compare(&mut self) -> Option<Comparison> {
-        let (node, dialer) = (&self.node, &self.dialer);
-        let members = node.raft.metrics().members;
-        let others = members
-            .iter()
-            .filter(|member| member.voter && member.id != node.node_id);
-        let is_voter = members
-            .iter()
-            .any(|member| member.voter && member.id == node.node_id);
-        let connecting = others.map(async |member| {
-            let connected = timeout(
-                CONNECT_TIMEOUT,
-                member_client::connect(dialer, &node.raft, member),
-            )
-            .await;
-            connected.ok().and_then(Result::ok)
-        });
-        let clients = join_all(connecting).await;
-        let request = HashRequest {
+    async fn compare(&self) -> Option<Comparison> {
+        let range = HashRequest {
             start: self.pass.start.clone(),
-            applied_index: node.raft.metrics().committed + self.ahead,
             wait_ms: WAIT_MS,
             keys_only: true,
             limit_keys: RANGE_KEYS,
@@ -262,40 +244,53 @@ impl ReplicaCheck {
             system_start: Some(self.pass.system_start.clone()),
             ..HashRequest::default()
         };
-        let theirs = clients.into_iter().map(|client| {
-            let request = request.clone();
-            async move { timeout(HASH_TIMEOUT, client?.hash(request)).await.ok() }
-        });
-        let (ours, theirs) = tokio::join!((self.own_hash)(request.clone(), HASH_TIMEOUT), join_all(theirs));
-        let has_passed = |status: &Status| ApiError::from_status(status).reason == Some(Reason::InvalidState);
-        let is_too_early = theirs
+        let results = hash_at_common_index(self, &range).await;
+        Comparison::new(self.is_voter(), &results)
+    }
+
+    fn is_voter(&self) -> bool {
+        let members = self.node.raft.metrics().members;
+        members
             .iter()
-            .any(|hash| matches!(hash, Some(Err(status)) if has_passed(status)));
-        let ours = match ours {
-            Ok(ours) => ours,
-            Err(error) => {
-                self.ahead = if error.reason == Some(Reason::InvalidState) {
-                    AHEAD_MIN.max(self.ahead * 4)
-                } else {
-                    self.ahead / 4
-                };
-                return None;
-            }
+            .any(|member| member.voter && member.id == self.node.node_id)
+    }
+
+    async fn hash_of(&self, member: &MemberInfo, request: HashRequest) -> HashResult {
+        let connecting = member_client::connect(&self.dialer, &self.node.raft, member);
+        let Ok(Ok(mut client)) = timeout(CONNECT_TIMEOUT, connecting).await else {
+            return Err(None);
         };
-        let response = |hash: Option<Result<tonic::Response<HashResponse>, Status>>| {
-            (true, hash.and_then(Result::ok).map(tonic::Response::into_inner))
-        };
-        let members = theirs
-            .into_iter()
-            .map(response)
-            .chain([(is_voter, Some(ours.clone()))])
-            .collect();
-        let comparison = Comparison { ours, members };
-        if is_too_early && comparison.majority().is_none() {
-            self.ahead = AHEAD_MIN.max(self.ahead * 4);
-            return None;
+        let response = timeout(HASH_TIMEOUT, client.hash(request)).await.or(Err(None))?;
+        Ok(response
+            .map_err(|status| ApiError::from_status(&status).reason)?
+            .into_inner())
+    }
+}
+
+impl Replicas for ReplicaCheck {
+    type Error = Option<Reason>;
+
+    async fn applied_index(&self) -> u64 {
+        self.node.raft.metrics().committed
+    }
+
+    async fn hash_each(&self, request: HashRequest) -> Vec<HashResult> {
+        let members = self.node.raft.metrics().members;
+        let others = members
+            .iter()
+            .filter(|member| member.voter && member.id != self.node.node_id);
+        let theirs = join_all(others.map(|member| self.hash_of(member, request.clone())));
+        let (ours, mut results) = tokio::join!((self.own_hash)(request.clone(), HASH_TIMEOUT), theirs);
+        results.insert(0, ours.map_err(|error| error.reason));
+        if !self.is_final(&results) {
+            sleep(RETRY_DELAY).await;
         }
-        Some(comparison)
+        results
+    }
+
+    fn is_final(&self, results: &[HashResult]) -> bool {
+        let comparison = Comparison::new(self.is_voter(), results);
+        comparison.is_some_and(|found| found.majority().is_some() || found.has_all_voters())
     }
 }
 

@@ -1,5 +1,5 @@
 use nezha_api::v1::{HashRequest, Member};
-use nezha_status::replicas::{Comparer, HashComparison, HashResult, compare_hashes};
+use nezha_status::replicas::{Comparer, HashComparison, HashResult, compare_hashes, hash_at_common_index};
 
 /// A key that differs between members.
 pub struct DifferingKey {
@@ -27,7 +27,7 @@ pub async fn first_inconsistency(
     range.system_start = None;
     while keys > 1 {
         range.limit_keys = keys / 2;
-        let results = comparer.hashes(&range).await;
+        let results = hash_at_common_index(comparer, &range).await;
         match compare_hashes(&results) {
             HashComparison::Inconsistent => keys = range.limit_keys,
             HashComparison::Equal => {
@@ -38,7 +38,7 @@ pub async fn first_inconsistency(
         }
     }
     range.limit_keys = 1;
-    let results = comparer.hashes(&range).await;
+    let results = hash_at_common_index(comparer, &range).await;
     if compare_hashes(&results) != HashComparison::Inconsistent {
         return None;
     }

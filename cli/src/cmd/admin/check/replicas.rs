@@ -4,7 +4,7 @@ use clap::Args;
 use nezha_api::v1::{HashRequest, HashResponse, Member};
 use nezha_client::ClientError;
 use nezha_status::replicas::{
-    Addressee, Comparer, HashComparison, HashResult, compare_hashes, majority_hash,
+    Addressee, Comparer, HashComparison, HashResult, compare_hashes, hash_at_common_index, majority_hash,
 };
 use serde::Serialize;
 use tonic::Code;
@@ -95,7 +95,7 @@ async fn compare(
         client,
         members: Vec::from_iter(replicas.iter().map(|replica| Addressee::new(&header, replica))),
     };
-    let results = comparer.hashes(range).await;
+    let results = hash_at_common_index(&comparer, range).await;
     check_access(&results)?;
     let comparison = compare_hashes(&results);
     let mut inconsistency = None;
