@@ -1,15 +1,15 @@
 //! The state of this node as Prometheus metrics, read at each request.
 
+use nezha_api::v1::{GcLevel, GcStatusResponse};
+use nezha_raft::ServerState;
+use nezha_store::StoreError;
 use prometheus::core::Collector;
 use prometheus::proto::MetricFamily;
 use prometheus::{Gauge, GaugeVec, IntCounter, IntCounterVec, Opts, TextEncoder};
 
 use super::MaintenanceHandler;
-use crate::tasks::gc;
-use nezha_raft::ServerState;
-use nezha_store::StoreError;
 
-/// Names of the levels of gc, in the order of [`gc::Status::levels`].
+/// Names of the levels of gc, in the order of [`GcStatusResponse::levels`].
 const LEVELS: [&str; 4] = ["log", "sorted", "bottom", "history"];
 
 /// Metrics that exist only while one request is served.
@@ -282,8 +282,11 @@ impl MaintenanceHandler {
     }
 }
 
-fn gc_metrics(to: &mut NodeMetrics, status: &gc::Status) {
-    let history = &status.history;
+fn gc_metrics(to: &mut NodeMetrics, status: &GcStatusResponse) {
+    let (history, space) = (
+        status.history.unwrap_or_default(),
+        status.space.clone().unwrap_or_default(),
+    );
     to.gauge(
         "etcd_debugging_mvcc_compact_revision",
         "Oldest revision that can be read.",
@@ -295,7 +298,7 @@ fn gc_metrics(to: &mut NodeMetrics, status: &gc::Status) {
         "Limit on the size of the history; 0 while it is off.",
         history.bytes_max,
     );
-    let by_level = |of: fn(&gc::LevelStats) -> u64| -> Vec<(&str, f64)> {
+    let by_level = |of: fn(&GcLevel) -> u64| -> Vec<(&str, f64)> {
         let levels = LEVELS.into_iter().zip(&status.levels);
         levels.map(|(name, level)| (name, of(level) as f64)).collect()
     };
@@ -317,11 +320,7 @@ fn gc_metrics(to: &mut NodeMetrics, status: &gc::Status) {
         "level",
         &by_level(|level| level.garbage_bytes),
     );
-    to.gauge(
-        "nezha_gc_running",
-        "Whether a gc job runs.",
-        status.running.is_some(),
-    );
+    to.gauge("nezha_gc_running", "Whether a gc job runs.", status.job.is_some());
     to.counter(
         "nezha_gc_jobs_total",
         "Number of completed gc jobs.",
@@ -354,20 +353,19 @@ fn gc_metrics(to: &mut NodeMetrics, status: &gc::Status) {
         "Number of writes that were delayed or rejected for lack of space.",
         "action",
         &[
-            ("delayed", status.write_stalls.delayed),
-            ("rejected", status.write_stalls.rejected),
+            ("delayed", space.writes_delayed),
+            ("rejected", space.writes_rejected),
         ],
     );
-    let disk = &status.space.disk;
-    to.gauge("nezha_disk_free_bytes", "Free disk space.", disk.free_bytes);
+    to.gauge("nezha_disk_free_bytes", "Free disk space.", space.disk_free_bytes);
     to.gauge(
         "nezha_disk_reserve_bytes",
         "Free disk space reserved for gc.",
-        disk.reserve_bytes,
+        space.disk_reserve_bytes,
     );
     to.gauge(
         "nezha_disk_low",
         "Whether writes are rejected because the disk is almost full.",
-        disk.low,
+        space.disk_low,
     );
 }

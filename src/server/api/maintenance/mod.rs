@@ -15,9 +15,9 @@ use nezha_api::errors;
 use nezha_api::etcd::{AlarmMember, AlarmType};
 use nezha_api::peer::CheckLeaderRequest;
 use nezha_api::v1::{
-    GcDebt, GcJob, GcLevel, GcPauseRequest, GcPauseResponse, GcPin, GcResumeRequest, GcResumeResponse,
-    GcRunRequest, GcRunResponse, GcSpace, GcStatusRequest, GcStatusResponse, HashRequest, HashResponse,
-    LogLevelRequest, LogLevelResponse, PurgeRequest, PurgeResponse, Role, StatusRequest, StatusResponse,
+    GcPauseRequest, GcPauseResponse, GcResumeRequest, GcResumeResponse, GcRunRequest, GcRunResponse,
+    GcStatusRequest, GcStatusResponse, HashRequest, HashResponse, LogLevelRequest, LogLevelResponse,
+    PurgeRequest, PurgeResponse, Role, StatusRequest, StatusResponse,
 };
 use nezha_raft::{AdminError, RaftHandle, RaftStatus, ServerState};
 use nezha_store::{KEY_BYTES_MAX, Store};
@@ -32,11 +32,10 @@ use crate::logging;
 use crate::memory::{Account, Accountant, Admitted, Reply};
 use crate::node_state::NodeState;
 use crate::platform::Mutex;
-use crate::space::{Space, WriteStalls};
 use crate::tasks::Tasks;
 use crate::tasks::certificate_expiry::Certificates;
 use crate::tasks::compactor::Compactor;
-use crate::tasks::gc::{self, GcWorker};
+use crate::tasks::gc::GcWorker;
 use crate::tasks::scrub::Scrubber;
 
 pub use hash::Hasher;
@@ -279,68 +278,6 @@ fn role(raft: &RaftStatus) -> Role {
     }
 }
 
-fn gc_space(space: Space, write_stalls: WriteStalls) -> GcSpace {
-    GcSpace {
-        state: space.state().to_string(),
-        limit_bytes: space.pressure.map_or(0, |pressure| pressure.bound_bytes),
-        pinned_garbage_bytes: space.pressure.map_or(0, |pressure| pressure.held_garbage_bytes),
-        disk_free_bytes: space.disk.free_bytes,
-        disk_reserve_bytes: space.disk.reserve_bytes,
-        disk_low: space.disk.low,
-        writes_delayed: write_stalls.delayed,
-        writes_rejected: write_stalls.rejected,
-    }
-}
-
-fn gc_response(node: &NodeState, status: gc::Status, index_bytes: u64) -> GcStatusResponse {
-    let level = |(level, files): (u32, gc::LevelStats)| GcLevel {
-        level,
-        files: files.files,
-        bytes: files.bytes,
-        live_bytes: files.live_bytes,
-        garbage_bytes: files.garbage_bytes,
-    };
-    let job = |job: gc::RunningJob| GcJob {
-        reason: job.reason,
-        inputs: job.inputs,
-        output_level: job.output_level.into(),
-        copy_bytes: job.copy_bytes,
-        copied_bytes: job.copied_bytes,
-        elapsed_ms: job.elapsed_ms,
-        bytes_per_second: job.bytes_per_second,
-    };
-    let pin = |pin: gc::PinnedFile| GcPin {
-        file: pin.file,
-        bytes: pin.bytes,
-        reason: pin.reason.to_owned(),
-    };
-    GcStatusResponse {
-        history: Some(status.history),
-        index_bytes,
-        header: Some(node.local_header()),
-        name: node.name.clone(),
-        automatic: status.automatic,
-        paused: status.paused,
-        requested: status.requested,
-        levels: (0..).zip(status.levels).map(level).collect(),
-        file_bytes: status.file_bytes,
-        live_bytes: status.live_bytes,
-        job: status.running.map(job),
-        pins: status.pins.into_iter().map(pin).collect(),
-        jobs_finished: status.jobs_finished,
-        bytes_copied: status.bytes_copied,
-        files_deleted: status.files_deleted,
-        last_error: status.last_error.unwrap_or_default(),
-        space: Some(gc_space(status.space, status.write_stalls)),
-        debt: Some(GcDebt {
-            l0_bytes: status.debt.l0_bytes,
-            l0_bytes_max: status.debt.l0_bytes_max,
-            overlap: status.debt.overlap,
-            overlap_max: status.debt.overlap_max,
-        }),
-    }
-}
-
 /// The calls of `MaintenanceService`, which `maintenance.proto` describes.
 impl MaintenanceHandler {
     pub async fn status(&self, request: StatusRequest, call: CallContext) -> Reply<StatusResponse> {
@@ -443,14 +380,13 @@ impl MaintenanceHandler {
     }
 
     pub async fn gc_status(&self, _: GcStatusRequest, call: CallContext) -> Reply<GcStatusResponse> {
-        let node = &self.node;
-        let (gc, store) = (self.gc.clone(), self.store.clone());
-        let asked = self
-            .kv
-            .on_reader(&call, move || Ok((gc.status()?, store.index_bytes()?)))
-            .await?;
-        let (status, index_bytes) = asked.map_err(|error| node.local_store_error(&error))?;
-        Ok(Admitted::from(gc_response(node, status, index_bytes)))
+        let gc = self.gc.clone();
+        let status = self.kv.on_reader(&call, move || gc.status()).await?;
+        Ok(Admitted::from(GcStatusResponse {
+            header: Some(self.node.local_header()),
+            name: self.node.name.clone(),
+            ..status.map_err(|error| self.node.local_store_error(&error))?
+        }))
     }
 
     pub async fn gc_run(&self, _: GcRunRequest, _: CallContext) -> Reply<GcRunResponse> {

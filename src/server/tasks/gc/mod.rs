@@ -10,5 +10,4 @@ mod space_monitor;
 mod status;
 mod worker;
 
-pub use status::{LevelStats, PinnedFile, RunningJob, Status};
 pub use worker::{GcSettings, GcWorker};

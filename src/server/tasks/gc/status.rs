@@ -2,100 +2,18 @@
 
 use std::sync::atomic::Ordering;
 
-use nezha_api::v1::HistoryStatus;
-use nezha_gc::plan::{Debt, SegmentStat, debt};
-
-use super::worker::{GcWorker, Progress};
-use crate::space::write_admission::{Space, WriteStalls};
+use nezha_api::v1::{GcDebt, GcJob, GcLevel, GcPin, GcSpace, GcStatusResponse, HistoryStatus};
+use nezha_gc::plan::{SegmentStat, debt};
 use nezha_gc::rate_limiter::UNBOUNDED;
 use nezha_store::history::HistoryReader;
 use nezha_store::{PinnedBy, StoreError, StoreStats};
 
-/// Sizes of all files in one level.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct LevelStats {
-    /// Number of files.
-    pub files: u64,
-    /// Their length in bytes.
-    pub bytes: u64,
-    /// Bytes of live records in them.
-    pub live_bytes: u64,
-    /// Bytes that gc would free by rewriting all of them.
-    pub garbage_bytes: u64,
-}
-
-/// A file that cannot be deleted or rewritten now.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PinnedFile {
-    /// File name.
-    pub file: String,
-    /// Length in bytes.
-    pub bytes: u64,
-    /// `read`: an open scan may read it. `snapshot`: an outgoing snapshot may read it, or the receiver needs
-    /// the log after it. `log`: Raft or a lagging follower may need its entries. `corruption`: it is corrupt
-    /// and still has live records.
-    pub reason: &'static str,
-}
-
-/// Progress of the running job.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RunningJob {
-    /// Reason of the planner.
-    pub reason: String,
-    /// Number of input segments.
-    pub inputs: u64,
-    /// Level of the output segments.
-    pub output_level: u8,
-    /// Live bytes of the inputs: upper bound of `copied_bytes`.
-    pub copy_bytes: u64,
-    /// Bytes copied so far.
-    pub copied_bytes: u64,
-    /// Milliseconds since the start of the job.
-    pub elapsed_ms: u64,
-    /// Current rate limit in bytes per second; 0 during a pause, and without a limit.
-    pub bytes_per_second: u64,
-}
-
-/// State of gc and of the files it manages.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Status {
-    /// Jobs start automatically.
-    pub automatic: bool,
-    /// Gc is paused: no job starts.
-    pub paused: bool,
-    /// A requested run ([`GcWorker::run_now`]) has not finished yet.
-    pub requested: bool,
-    /// Sealed log segments, sorted runs, the bottom run, segments of the history.
-    pub levels: [LevelStats; 4],
-    /// Revisions and size of the history.
-    pub history: HistoryStatus,
-    /// Length of all log and value files in bytes.
-    pub file_bytes: u64,
-    /// Bytes of live records in them.
-    pub live_bytes: u64,
-    /// The running job.
-    pub running: Option<RunningJob>,
-    /// Files that cannot be deleted or rewritten now.
-    pub pins: Vec<PinnedFile>,
-    /// Jobs finished since the start of the process.
-    pub jobs_finished: u64,
-    /// Bytes copied since the start of the process.
-    pub bytes_copied: u64,
-    /// Files deleted since the start of the process.
-    pub files_deleted: u64,
-    /// Error of the last failed job.
-    pub last_error: Option<String>,
-    /// Space pressure and disk.
-    pub space: Space,
-    /// Number of delayed and rejected writes.
-    pub write_stalls: WriteStalls,
-    /// Distance to the limits that start a merge.
-    pub debt: Debt,
-}
+use super::worker::{GcWorker, Progress};
+use crate::space::write_admission::{Space, WriteStalls};
 
 impl GcWorker {
-    /// Returns the current state. Blocking: may read the key ranges of sorted segments.
-    pub fn status(&self) -> Result<Status, StoreError> {
+    /// Returns the current state, without header and name. Blocking: may read the key ranges of sorted segments.
+    pub fn status(&self) -> Result<GcStatusResponse, StoreError> {
         let purgeable = self.purgeable();
         let StoreStats {
             segments: stats,
@@ -116,7 +34,10 @@ impl GcWorker {
         })??;
         let pinned = self.store.pinned_segments();
         let corrupt = self.store.marks().quarantined();
-        let mut levels = [LevelStats::default(); 4];
+        let mut levels = [0, 1, 2, 3].map(|level| GcLevel {
+            level,
+            ..GcLevel::default()
+        });
         for stat in &stats {
             let level = &mut levels[usize::from(stat.level)];
             level.files += 1;
@@ -124,7 +45,7 @@ impl GcWorker {
             level.live_bytes += stat.live_bytes;
             level.garbage_bytes += stat.garbage_bytes();
         }
-        let pin = |stat: &SegmentStat| PinnedFile {
+        let pin = |stat: &SegmentStat| GcPin {
             file: stat.id.to_string(),
             bytes: stat.bytes,
             reason: match pinned.get(&stat.id) {
@@ -134,7 +55,8 @@ impl GcWorker {
                 None if stat.id.is_log() && purgeable.is_bounded_by_transfer => "snapshot",
                 None if stat.id.is_log() => "log",
                 None => "read",
-            },
+            }
+            .to_owned(),
         };
         let pins = stats.iter().filter(|stat| !stat.eligible).map(pin).collect();
         let debt = debt(&stats, usage, &self.settings.limits);
@@ -142,39 +64,63 @@ impl GcWorker {
             UNBOUNDED => 0,
             rate => rate,
         };
-        let state = self.state();
-        let running = state.running.as_ref().map(
+        let (space, write_stalls) = (
+            self.write_controller.current_space(),
+            self.write_controller.write_stalls(),
+        );
+        let (index_bytes, state) = (self.store.index_bytes()?, self.state());
+        let job = state.running.as_ref().map(
             |Progress {
                  job,
                  bytes_copied,
                  started,
-             }| RunningJob {
+             }| GcJob {
                 reason: job.reason.to_string(),
                 inputs: job.inputs.len() as u64,
-                output_level: job.output_level,
+                output_level: job.output_level.into(),
                 copy_bytes: job.copy_bytes,
                 copied_bytes: *bytes_copied,
                 elapsed_ms: u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX),
                 bytes_per_second: rate,
             },
         );
-        Ok(Status {
+        Ok(GcStatusResponse {
+            header: None,
+            name: String::new(),
+            index_bytes,
             automatic: self.settings.automatic,
             paused: state.paused,
             requested: state.requested,
-            levels,
-            history,
+            levels: levels.into(),
+            history: Some(history),
             file_bytes: usage.file_bytes,
             live_bytes: usage.live_bytes,
-            running,
+            job,
             pins,
             jobs_finished: state.jobs_finished,
             bytes_copied: state.bytes_copied,
             files_deleted: state.files_deleted,
-            last_error: state.last_error.clone(),
-            space: self.write_controller.current_space(),
-            write_stalls: self.write_controller.write_stalls(),
-            debt,
+            last_error: state.last_error.clone().unwrap_or_default(),
+            space: Some(gc_space(space, write_stalls)),
+            debt: Some(GcDebt {
+                l0_bytes: debt.l0_bytes,
+                l0_bytes_max: debt.l0_bytes_max,
+                overlap: debt.overlap,
+                overlap_max: debt.overlap_max,
+            }),
         })
+    }
+}
+
+fn gc_space(space: Space, write_stalls: WriteStalls) -> GcSpace {
+    GcSpace {
+        state: space.state().to_string(),
+        limit_bytes: space.pressure.map_or(0, |pressure| pressure.bound_bytes),
+        pinned_garbage_bytes: space.pressure.map_or(0, |pressure| pressure.held_garbage_bytes),
+        disk_free_bytes: space.disk.free_bytes,
+        disk_reserve_bytes: space.disk.reserve_bytes,
+        disk_low: space.disk.low,
+        writes_delayed: write_stalls.delayed,
+        writes_rejected: write_stalls.rejected,
     }
 }

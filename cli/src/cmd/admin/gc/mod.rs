@@ -3,7 +3,6 @@
 mod format;
 mod run;
 mod status;
-mod wait;
 
 use clap::Subcommand;
 

@@ -1,10 +1,14 @@
+use std::time::Duration;
+
 use clap::Args;
-use indicatif::{MultiProgress, ProgressDrawTarget};
+use futures::future::OptionFuture;
+use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
+use nezha_api::v1::{GcJob, GcStatusResponse};
 use nezha_client::{Client, ClientError};
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::format;
-use super::wait::{Failure, GcProgress, Waiter};
 use crate::cmd::admin::each_endpoint::{Outcome, print_each};
 use crate::context::{Context, TIMEOUT};
 use crate::error::{CliError, Exit, cause};
@@ -25,6 +29,30 @@ member restarted.
 JSON keys: endpoint, outcome (requested, completed, failed, paused, timed-out, restarted,
 unavailable), error; with --wait also the work during the wait: jobs_finished, bytes_copied,
 files_deleted.";
+
+/// Interval at which the gc status is polled.
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
+
+/// How long a member may be unreachable during the wait. Gc can take hours, so a short outage must not end
+/// the wait.
+const OUTAGE_MAX: Duration = Duration::from_secs(30);
+
+/// Tolerance when the uptime of a member is compared with the time since the request.
+const UPTIME_SLACK: Duration = Duration::from_secs(1);
+
+/// Why gc has not completed.
+enum Failure {
+    /// A gc job failed.
+    Job(String),
+    /// Gc is paused.
+    Paused,
+    /// The wait timed out; gc continues.
+    TimedOut,
+    /// The member restarted and lost the request.
+    Restarted,
+    /// The member is unreachable or rejected the request.
+    Unavailable(ClientError),
+}
 
 /// Arguments of `kvctl gc run`.
 #[derive(Debug, Args)]
@@ -69,14 +97,21 @@ async fn run_and_wait(
     context: &Context,
     client: &Client,
     endpoint: &str,
-    progress: GcProgress,
+    mut progress: GcProgress,
 ) -> Result<Outcome, ClientError> {
     let (_, before) = client.gc_status(endpoint).await?;
     client.gc_run(endpoint).await?;
-    let (result, after) = Waiter::new(client, endpoint, progress)
-        .wait(context.deadline)
-        .await;
-    let after = after.as_ref().unwrap_or(&before);
+    let (mut after, mut outage) = (before.clone(), None);
+    let result = tokio::select! {
+        biased;
+        result = wait(client, endpoint, &mut after, &mut outage, &mut progress) => result,
+        Some(()) = OptionFuture::from(context.deadline.map(tokio::time::sleep_until)) => match outage {
+            // The last request also ends at the deadline.
+            Some((since, error)) if since.elapsed() >= POLL_INTERVAL => Err(Failure::Unavailable(error)),
+            _ => Err(Failure::TimedOut),
+        },
+    };
+    progress.bar.finish_and_clear();
     // A restart resets the counters.
     let jobs = after.jobs_finished.saturating_sub(before.jobs_finished);
     let bytes = after.bytes_copied.saturating_sub(before.bytes_copied);
@@ -90,6 +125,51 @@ async fn run_and_wait(
     outcome.fields["bytes_copied"] = bytes.into();
     outcome.fields["files_deleted"] = files.into();
     Ok(outcome)
+}
+
+/// Waits until the member reports the end of the run that was just requested. `status` receives its last
+/// status, and `outage` the start and the error of the current outage.
+async fn wait(
+    client: &Client,
+    endpoint: &str,
+    status: &mut GcStatusResponse,
+    outage: &mut Option<(Instant, ClientError)>,
+    progress: &mut GcProgress,
+) -> Result<(), Failure> {
+    let requested_at = Instant::now();
+    loop {
+        match client.gc_status(endpoint).await {
+            Ok((_, new)) => {
+                (*status, *outage) = (new, None);
+                progress.show(status.job.as_ref());
+                match (&status.job, status.requested) {
+                    (None, false) => break,
+                    (None, true) if status.paused => return Err(Failure::Paused),
+                    _ => {}
+                }
+            }
+            Err(error @ ClientError::Unavailable { .. }) => {
+                let since = outage.take().map_or_else(Instant::now, |(since, _)| since);
+                if since.elapsed() >= OUTAGE_MAX {
+                    return Err(Failure::Unavailable(error));
+                }
+                *outage = Some((since, error));
+            }
+            Err(error) => return Err(Failure::Unavailable(error)),
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    // A request clears the last error, so this one is new.
+    if !status.last_error.is_empty() {
+        return Err(Failure::Job(status.last_error.clone()));
+    }
+    let elapsed = requested_at.elapsed();
+    match client.status(endpoint).await {
+        Ok((_, member)) if Duration::from_millis(member.uptime_ms) + UPTIME_SLACK < elapsed => {
+            Err(Failure::Restarted)
+        }
+        _ => Ok(()),
+    }
 }
 
 fn failed(endpoint: &str, failure: Failure) -> Outcome {
@@ -119,5 +199,46 @@ fn failed(endpoint: &str, failure: Failure) -> Outcome {
         fields: json!({ "outcome": name }),
         text,
         error: Some(error),
+    }
+}
+
+/// Shows the progress of gc: a bar on a terminal, otherwise one line per job.
+struct GcProgress {
+    bar: ProgressBar,
+    endpoint: String,
+    terminal: bool,
+    printed: String,
+}
+
+impl GcProgress {
+    fn new(bars: &MultiProgress, endpoint: &str, terminal: bool) -> GcProgress {
+        let bar = bars.add(ProgressBar::new(1));
+        if let Ok(style) = ProgressStyle::with_template("{prefix}: {bar:15} {wide_msg}") {
+            bar.set_style(style);
+        }
+        bar.set_prefix(endpoint.to_owned());
+        GcProgress {
+            bar,
+            endpoint: endpoint.to_owned(),
+            terminal,
+            printed: String::new(),
+        }
+    }
+
+    fn show(&mut self, job: Option<&GcJob>) {
+        let Some(job) = job else {
+            self.bar.set_position(0);
+            self.bar.set_message("no running job");
+            return;
+        };
+        self.bar.set_length(job.copy_bytes.max(1));
+        self.bar.set_position(job.copied_bytes.min(job.copy_bytes));
+        self.bar
+            .set_message(format!("{}: {}", job.reason, format::progress(job)));
+        let text = format::job(job);
+        if !self.terminal && self.printed != text {
+            nezha_support::errln!("{}: {text}", self.endpoint);
+            self.printed = text;
+        }
     }
 }
