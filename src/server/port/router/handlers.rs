@@ -20,9 +20,10 @@ use super::grpc_call::{
     GrpcCall, ResponseFuture, UnaryResponse, error_response, request_limit, zero_copy_response,
 };
 use crate::api::health::HealthHandler;
+use crate::api::lease::keep_alive;
 use crate::api::lock::LockCall;
 use crate::api::txn::{TxnReply, admit_list_bytes, admit_lists};
-use crate::api::{Services, etcd, keep_alive, pipeline};
+use crate::api::{Services, etcd, pipeline};
 use crate::gate::any_method::{AnyMethod, RequestMessage};
 use crate::gate::auth::Authorization;
 use crate::gate::call_context::{CallContext, Origin};

@@ -1,5 +1,8 @@
 //! Serves the lease calls of both APIs on the leader.
 
+pub mod keep_alive;
+mod quota;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,12 +25,12 @@ use tokio::time::timeout_at;
 
 use super::keyed_mutex::KeyedMutex;
 use super::kv::KvHandler;
-use super::lease_quota::LeaseQuota;
 use crate::gate::call_context::CallContext;
 use crate::gate::refusal::{auth_error, refusal_error};
 use crate::memory::{Accountant, Admitted, Purpose, Reply};
 use crate::node_state::NodeState;
 use crate::tasks::lease_expiry::{Lessor, RENEWALS_MAX, TTL_MAX, TTL_MIN};
+use quota::LeaseQuota;
 
 /// TTL in a `RenewResponse` of a lease that the caller may not renew.
 pub const TTL_DENIED: i64 = -1;
