@@ -56,6 +56,7 @@ pub use index::KEY_BYTES_MAX;
 pub use index::consistency::{Inconsistency, LogFacts, check_order, check_segments};
 pub use marks::{CorruptFile, Difference, LastScrub, Marks};
 pub use read::children::{CHILDREN_BYTES_MAX, list_children};
+pub use read::cursor::{Cursor, KeyScan, PinnedView, Rest};
 pub use read::super_version::SuperVersion;
 pub use read::value_reader::{ValueReader, ValueRow};
 pub use snapshot::export::{export, export_with_hash, log_position};

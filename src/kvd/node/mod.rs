@@ -353,7 +353,7 @@ impl Node {
         // The node ends if one of these two ends.
         let raft_ended = tokio::spawn({
             let state = state.clone();
-            async move { state.follow_raft().await }
+            async move { state.readiness.follow_raft().await }
         });
         let announcing = announcer.run(state.raft.clone(), others);
         let called = etcd_calls::wait_called(state.store.clone(), peer_port.etcd_caller());
@@ -431,7 +431,7 @@ impl Node {
             .map(|what| format!("corruption in the Raft log: {what}"));
         let has_cause = |cause| self.store().fatal_cause.get() == Some(&cause);
         if let Some(what) = in_log.or_else(|| has_cause(FatalCause::Corruption).then(|| reason.clone())) {
-            let was_ready = self.state.is_ready();
+            let was_ready = self.state.readiness.is_ready();
             return NodeError::Corruption { what, was_ready };
         }
         let log_failed = self.state.store.log().is_poisoned();
@@ -448,7 +448,7 @@ impl Node {
     /// Errors: the log failed.
     pub async fn stop(self) -> Result<(), NodeError> {
         let state = &self.state;
-        state.stop_admission();
+        state.readiness.stop_admission();
         self.tasks.gc.pause();
         let began = Instant::now();
         // First, because the calls of all members wait for the new leader.
@@ -458,7 +458,7 @@ impl Node {
             biased;
             is_idle = self.services.wait_idle(remaining) => is_idle,
             // The last member of a stopping cluster cannot commit its pending writes.
-            () = state.wait_leaderless() => false,
+            () = state.readiness.wait_leaderless() => false,
         };
         if !is_idle {
             tracing::warn!("stopping with calls in flight; their outcome is unknown");

@@ -54,19 +54,20 @@ pub(super) async fn report_state(state: Arc<NodeState>) {
     let began = Instant::now();
     let (mut had_leader, mut reported) = (began, None);
     loop {
-        let info = state.leader_info();
+        let info = state.responder.leader_info();
         let status = match &info.leader {
             None => "no leader, waiting for a majority of the members".to_owned(),
-            Some(_) if !state.is_ready() => "catching up with the Raft log".to_owned(),
+            Some(_) if !state.readiness.is_ready() => "catching up with the Raft log".to_owned(),
             Some(leader) if leader.id == state.node_id => "serving as the leader".to_owned(),
             Some(leader) => format!("serving, the leader is {}", leader.endpoint),
         };
-        let status = state.corruption().map_or(status, str::to_owned);
+        let status = state.readiness.corruption().map_or(status, str::to_owned);
         if info.leader.is_some() {
             had_leader = Instant::now();
         }
-        let is_started =
-            state.is_ready() || had_leader.elapsed() > LEADER_TIMEOUT || began.elapsed() > CATCH_UP_TIMEOUT;
+        let is_started = state.readiness.is_ready()
+            || had_leader.elapsed() > LEADER_TIMEOUT
+            || began.elapsed() > CATCH_UP_TIMEOUT;
         let current = Some((status.clone(), is_started));
         if reported != current {
             reported = current;

@@ -13,17 +13,15 @@ use nezha_raft::{MemberAddrs, MemberInfo, NodeId, RaftHandle, RaftStatus};
 
 use crate::gate::call_context::CallContext;
 use crate::membership::changes::{MemberChanges, check_node};
-use crate::memory::{Admitted, Reply};
-use crate::node_state::NodeState;
-use crate::tasks::Tasks;
+use crate::node_state::Responder;
 use crate::tasks::auto_membership::AutoMembership;
 
 /// Implements `ClusterService`, used by `kvctl member` and `kvctl leader`, and `JoinService`.
 pub struct ClusterHandler {
-    raft: RaftHandle,
-    node: Arc<NodeState>,
-    changes: Arc<MemberChanges>,
-    auto_membership: Arc<AutoMembership>,
+    pub(super) responder: Arc<Responder>,
+    pub(super) raft: RaftHandle,
+    pub(super) changes: Arc<MemberChanges>,
+    pub(super) auto_membership: Arc<AutoMembership>,
 }
 
 /// Converts a member to its message in the API.
@@ -66,25 +64,15 @@ pub(super) fn check_remove(members: &[MemberInfo], member: &MemberInfo) -> Resul
 }
 
 impl ClusterHandler {
-    /// Serves `node`.
-    pub fn new(node: Arc<NodeState>, tasks: &Tasks, raft: RaftHandle) -> Self {
-        Self {
-            node,
-            changes: tasks.member_changes.clone(),
-            auto_membership: tasks.auto_membership.clone(),
-            raft,
-        }
-    }
-
     fn header(&self) -> Option<ResponseHeader> {
-        Some(self.node.local_header())
+        Some(self.responder.local_header())
     }
 
-    fn list(&self, members: &[MemberInfo], leader: Option<NodeId>) -> Admitted<MemberListResponse> {
-        Admitted::from(MemberListResponse {
+    fn list(&self, members: &[MemberInfo], leader: Option<NodeId>) -> MemberListResponse {
+        MemberListResponse {
             header: self.header(),
             members: members.iter().map(|member| to_proto(member, leader)).collect(),
-        })
+        }
     }
 
     /// Returns the members.
@@ -92,17 +80,21 @@ impl ClusterHandler {
         &self,
         request: MemberListRequest,
         call: CallContext,
-    ) -> Reply<MemberListResponse> {
+    ) -> Result<MemberListResponse, CallError> {
         if request.local {
             let RaftStatus { members, leader, .. } = self.raft.metrics();
             return Ok(self.list(&members, leader.map(|(id, _)| id)));
         }
         let members = self.changes.agreed_members(call.deadline).await?;
-        Ok(self.list(&members, Some(self.node.node_id)))
+        Ok(self.list(&members, Some(self.responder.node_id)))
     }
 
     /// Adds a learner with a new id.
-    pub async fn member_add(&self, request: MemberAddRequest, call: CallContext) -> Reply<MemberAddResponse> {
+    pub async fn member_add(
+        &self,
+        request: MemberAddRequest,
+        call: CallContext,
+    ) -> Result<MemberAddResponse, CallError> {
         let node = MemberAddrs {
             name: request.name,
             peer_addr: request.peer_endpoint,
@@ -112,15 +104,15 @@ impl ClusterHandler {
         };
         self.auto_membership.check_read_replica_name(&node)?;
         let added = self.changes.add(node, call.deadline).await?;
-        Ok(Admitted::from(MemberAddResponse {
+        Ok(MemberAddResponse {
             header: self.header(),
             member: Some(to_proto(&added, None)),
-        }))
+        })
     }
 
     /// Adds a node that asks to join: see [`AutoMembership::join`].
-    pub async fn join(&self, request: JoinRequest, call: CallContext) -> Reply<JoinResponse> {
-        Ok(self.auto_membership.join(request, call.deadline).await?.into())
+    pub async fn join(&self, request: JoinRequest, call: CallContext) -> Result<JoinResponse, CallError> {
+        Ok(self.auto_membership.join(request, call.deadline).await?)
     }
 
     /// Promotes a learner to a voter.
@@ -128,15 +120,15 @@ impl ClusterHandler {
         &self,
         request: MemberPromoteRequest,
         call: CallContext,
-    ) -> Reply<MemberPromoteResponse> {
+    ) -> Result<MemberPromoteResponse, CallError> {
         let members = self.changes.agreed_members(call.deadline).await?;
         // Also for a voter: promoting it again changes nothing.
         self.changes
             .promote(find(&members, request.id, &request.name)?, call.deadline)
             .await?;
-        Ok(Admitted::from(MemberPromoteResponse {
+        Ok(MemberPromoteResponse {
             header: self.header(),
-        }))
+        })
     }
 
     /// Changes the addresses of a member.
@@ -144,7 +136,7 @@ impl ClusterHandler {
         &self,
         request: MemberUpdateRequest,
         call: CallContext,
-    ) -> Reply<MemberUpdateResponse> {
+    ) -> Result<MemberUpdateResponse, CallError> {
         let members = self.changes.agreed_members(call.deadline).await?;
         let mut member = find(&members, request.id, &request.name)?.clone();
         let (id, old) = (member.id, member.clone());
@@ -171,10 +163,10 @@ impl ClusterHandler {
             return Err(errors::invalid_state(&node.name, &reason, None));
         }
         self.changes.update(old, &member, call.deadline).await?;
-        Ok(Admitted::from(MemberUpdateResponse {
+        Ok(MemberUpdateResponse {
             header: self.header(),
-            member: Some(to_proto(&member, Some(self.node.node_id))),
-        }))
+            member: Some(to_proto(&member, Some(self.responder.node_id))),
+        })
     }
 
     /// Removes a member.
@@ -182,14 +174,14 @@ impl ClusterHandler {
         &self,
         request: MemberRemoveRequest,
         call: CallContext,
-    ) -> Reply<MemberRemoveResponse> {
+    ) -> Result<MemberRemoveResponse, CallError> {
         let members = self.changes.agreed_members(call.deadline).await?;
         let member = find(&members, request.id, &request.name)?;
         check_remove(&members, member)?;
         self.changes.remove(member, call.deadline).await?;
-        Ok(Admitted::from(MemberRemoveResponse {
+        Ok(MemberRemoveResponse {
             header: self.header(),
-        }))
+        })
     }
 
     /// Transfers leadership to a voter.
@@ -197,7 +189,7 @@ impl ClusterHandler {
         &self,
         request: LeaderTransferRequest,
         call: CallContext,
-    ) -> Reply<LeaderTransferResponse> {
+    ) -> Result<LeaderTransferResponse, CallError> {
         let metrics = self.raft.metrics();
         let target = match (request.id, request.name.as_str()) {
             (0, "") => None,
@@ -213,10 +205,10 @@ impl ClusterHandler {
                 raft.transfer_leader(id).await
             })
             .await?;
-        Ok(Admitted::from(LeaderTransferResponse {
+        Ok(LeaderTransferResponse {
             header: self.header(),
             leader_id,
-        }))
+        })
     }
 }
 

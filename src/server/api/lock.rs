@@ -26,14 +26,18 @@ use tokio::sync::oneshot;
 use tonic::Code;
 use tonic::body::Body;
 
-use super::txn::unconditional_txn;
-use super::watch::{EventMemory, read_error};
-use super::{Services, etcd};
+use super::etcd;
+use super::keyed_mutex::KeyedMutex;
+use super::lease::LeaseHandler;
+use super::txn::{TxnHandler, unconditional_txn};
+use super::watch::{EventMemory, WatchHandler, read_error};
+use crate::gate::Gate;
 use crate::gate::call_context::CallContext;
 use crate::gate::key_ranges::lock_range;
 use crate::gate::methods::{LEASE_GRANT, TXN};
 use crate::memory::response_writer::ResponseWriter;
-use crate::memory::{Admitted, Reply};
+use crate::memory::{Admitted, ClientId, Reply};
+use crate::node_state::Responder;
 use crate::platform::spawn_isolated;
 use crate::watch::{KeyRange, Update, Watch, Watcher};
 
@@ -48,10 +52,22 @@ const NAME_COPIES: usize = 12;
 /// Memory of the task of a waiter, in bytes. It needs its own permit, because it outlives a canceled call.
 const TASK_BYTES: usize = 16 << 10;
 
+/// Serves locks and elections through the other handlers.
+pub struct LockHandler {
+    pub(super) responder: Arc<Responder>,
+    pub(super) gate: Arc<Gate>,
+    pub(super) txn: Arc<TxnHandler>,
+    pub(super) leases: Arc<LeaseHandler>,
+    pub(super) watches: Arc<WatchHandler>,
+    /// Limits the new waiters that look for their predecessor: one at a time for each connection and lock.
+    /// Each reads all keys of the lock, so thousands of them would otherwise occupy all cores.
+    pub(super) new_waiters: KeyedMutex<(ClientId, Bytes)>,
+}
+
 /// One call of a lock or an election.
 #[derive(Clone)]
 pub struct LockCall {
-    services: Arc<Services>,
+    locks: Arc<LockHandler>,
     call: CallContext,
 }
 
@@ -149,35 +165,35 @@ fn election_error(text: &str) -> CallError {
 
 impl LockCall {
     /// Prepares to serve `call`.
-    pub fn new(services: Arc<Services>, call: CallContext) -> Self {
-        Self { services, call }
+    pub fn new(locks: Arc<LockHandler>, call: CallContext) -> Self {
+        Self { locks, call }
     }
 
     /// Waits until the lease of the request owns the lock.
-    pub async fn lock(self, request: LockRequest) -> Reply<LockResponse> {
+    pub async fn lock(self, request: LockRequest) -> Result<LockResponse, CallError> {
         let candidate = CampaignRequest {
             name: request.name,
             lease: request.lease,
             value: Bytes::new(),
         };
-        let CampaignResponse { header, leader } = self.campaign(candidate).await?.0;
+        let CampaignResponse { header, leader } = self.campaign(candidate).await?;
         let key = leader.unwrap_or_default().key;
-        Ok(LockResponse { header, key }.into())
+        Ok(LockResponse { header, key })
     }
 
     /// Releases a lock.
-    pub async fn unlock(self, request: UnlockRequest) -> Reply<UnlockResponse> {
+    pub async fn unlock(self, request: UnlockRequest) -> Result<UnlockResponse, CallError> {
         let header = self.txn(unconditional_txn([delete(request.key)])).await?.0.header;
-        Ok(UnlockResponse { header }.into())
+        Ok(UnlockResponse { header })
     }
 
     /// Waits until the lease of the request is the leader. If the caller disconnects earlier, deletes its
     /// key.
-    pub async fn campaign(mut self, request: CampaignRequest) -> Reply<CampaignResponse> {
+    pub async fn campaign(mut self, request: CampaignRequest) -> Result<CampaignResponse, CallError> {
         let bytes = TASK_BYTES + NAME_COPIES * request.name.len();
-        let (mut watcher, slot) = self.services.watches.open(&self.call, bytes).await?;
+        let (mut watcher, slot) = self.locks.watches.open(&self.call, bytes).await?;
         let (mut respond, response) = oneshot::channel();
-        let stopping = errors::stopping(&self.services.node.name);
+        let stopping = errors::stopping(&self.locks.responder.name);
         // The task outlives the call, so that it can delete the key.
         spawn_isolated(async move {
             let _slot = slot;
@@ -193,7 +209,7 @@ impl LockCall {
             let waited = tokio::select! {
                 biased;
                 () = respond.closed() => Err(errors::plain(Code::Cancelled, "the client has disconnected")),
-                error = self.services.watches.interrupted(&self.call) => Err(error),
+                error = self.locks.watches.interrupted(&self.call) => Err(error),
                 owned = self.wait_for_ownership(&leader, &mut watcher) => owned,
             };
             let (leave, is_owner, leader) = (leave_queue(&leader, written), waited.is_ok(), Some(leader));
@@ -205,7 +221,7 @@ impl LockCall {
                 let _ = tokio::time::timeout(LEAVE_TIMEOUT, self.retry_txn(leave)).await;
             }
         });
-        Ok(response.await.map_err(|_| stopping)??.into())
+        Ok(response.await.map_err(|_| stopping)??)
     }
 
     /// Writes the key of a caller. An existing key keeps its position. Also returns the revision of the
@@ -241,7 +257,7 @@ impl LockCall {
             ttl: DEFAULT_TTL,
             id: 0,
         };
-        let Services { gate, leases, .. } = &*self.services;
+        let LockHandler { gate, leases, .. } = &*self.locks;
         let handler = |request, call| leases.grant(request, call);
         let granted = gate.serve(
             &LEASE_GRANT,
@@ -271,7 +287,7 @@ impl LockCall {
             ..owner_request(&own.name)
         };
         let slot = self
-            .services
+            .locks
             .new_waiters
             .lock((self.call.account.id, own.name.clone()));
         let mut slot = Some(slot.await);
@@ -297,7 +313,7 @@ impl LockCall {
     }
 
     /// Changes the value of the leader.
-    pub async fn proclaim(self, request: ProclaimRequest) -> Reply<ProclaimResponse> {
+    pub async fn proclaim(self, request: ProclaimRequest) -> Result<ProclaimResponse, CallError> {
         let leader = required(request.leader)?;
         let put = Operation::RequestPut(PutRequest {
             key: leader.key.clone(),
@@ -312,18 +328,18 @@ impl LockCall {
         if !succeeded {
             return Err(election_error("not leader"));
         }
-        Ok(ProclaimResponse { header }.into())
+        Ok(ProclaimResponse { header })
     }
 
     /// Ends a leadership, unless it has already ended.
-    pub async fn resign(self, request: ResignRequest) -> Reply<ResignResponse> {
+    pub async fn resign(self, request: ResignRequest) -> Result<ResignResponse, CallError> {
         let leader = required(request.leader)?;
         let header = self
             .txn(if_leader(&leader, delete(leader.key.clone())))
             .await?
             .0
             .header;
-        Ok(ResignResponse { header }.into())
+        Ok(ResignResponse { header })
     }
 
     /// Returns the current leader.
@@ -340,7 +356,7 @@ impl LockCall {
     /// Returns a stream with the current leader, each of its later values, and its successors.
     pub async fn observe(self, request: LeaderRequest) -> Result<Body, CallError> {
         let key_bytes = NAME_COPIES * request.name.len();
-        let (watcher, slot) = self.services.watches.open(&self.call, key_bytes).await?;
+        let (watcher, slot) = self.locks.watches.open(&self.call, key_bytes).await?;
         let (mut writer, body) = ResponseWriter::new(self.call.account.clone());
         let owner = owner_request(&request.name);
         spawn_isolated(async move {
@@ -348,7 +364,7 @@ impl LockCall {
             let error = tokio::select! {
                 biased;
                 error = writer.closed() => error,
-                error = self.services.watches.interrupted(&self.call) => error,
+                error = self.locks.watches.interrupted(&self.call) => error,
                 Err(error) = self.send_leaders(owner, watcher, &mut writer) => error,
             };
             writer.finish(etcd::convert(error)).await;
@@ -412,7 +428,7 @@ impl LockCall {
 
     fn leader_response(&self, kv: KeyValue, revision: i64) -> LeaderResponse {
         LeaderResponse {
-            header: Some(self.services.node.etcd_header(revision.cast_unsigned())),
+            header: Some(self.locks.responder.etcd_header(revision.cast_unsigned())),
             kv: Some(kv),
         }
     }
@@ -420,7 +436,7 @@ impl LockCall {
     /// Waits for the next events of any watch; `None` if they are compacted.
     async fn next_events(&self, watcher: &mut Watcher) -> Result<Option<Admitted<Vec<Event>>>, CallError> {
         let mut memory = EventMemory::default();
-        let failed = |error| read_error(&self.services.node, error);
+        let failed = |error| read_error(&self.locks.responder, error);
         loop {
             match watcher.next().await.map_err(failed)? {
                 Some((_, Update::Compacted(_))) => return Ok(None),
@@ -467,7 +483,7 @@ impl LockCall {
     async fn txn(&self, request: TxnRequest) -> Reply<TxnResponse> {
         let permit = self.call.permit.clone();
         let call = self.call.operation(Duration::ZERO, permit);
-        let Services { gate, txn, .. } = &*self.services;
+        let LockHandler { gate, txn, .. } = &*self.locks;
         let handler = |request, call| txn.txn(request, call);
         // Boxed, so that the future of a waiting call stays small.
         Box::pin(gate.serve(&TXN, request, call, handler)).await

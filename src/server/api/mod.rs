@@ -11,31 +11,35 @@ pub mod lease;
 pub mod lock;
 pub mod maintenance;
 pub mod pipeline;
+mod proposer;
+mod readers;
 pub mod txn;
 pub mod watch;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use nezha_transport::Dialer;
 
 use crate::config::{Config, PortTls};
 use crate::gate::Gate;
 use crate::gate::auth::Authorizer;
 use crate::gate::call_context::CallContext;
+use crate::gate::forward::Forwarder;
 use crate::logging::audit::AuditLog;
-use crate::memory::{Accountant, ClientId, Purpose};
+use crate::memory::{Accountant, Purpose};
 use crate::node_state::NodeState;
 use crate::tasks::{OwnHash, Tasks};
-use auth::AuthHandler;
-use backup::BackupHandler;
+use auth::{AuthHandler, Passwords};
+use backup::{BackupHandler, Transfers};
 use cluster::ClusterHandler;
 use etcd::{EtcdCluster, EtcdMaintenance};
-use keyed_mutex::KeyedMutex;
-use kv::KvHandler;
+use kv::{IndexLookups, KvHandler};
 use lease::LeaseHandler;
+use lock::LockHandler;
 use maintenance::{Hasher, MaintenanceHandler};
+use proposer::Proposer;
+use readers::Readers;
 use txn::TxnHandler;
 use watch::WatchHandler;
 
@@ -49,13 +53,11 @@ pub struct Services {
     pub gate: Arc<Gate>,
     pub(crate) kv: Arc<KvHandler>,
     pub(crate) txn: Arc<TxnHandler>,
-    pub(crate) leases: LeaseHandler,
+    pub(crate) leases: Arc<LeaseHandler>,
     pub(crate) watches: Arc<WatchHandler>,
     pub(crate) auth: AuthHandler,
     pub(crate) backups: BackupHandler,
-    /// Limits the new waiters that look for their predecessor: one at a time for each connection and lock.
-    /// Each reads all keys of the lock, so thousands of them would otherwise occupy all cores.
-    new_waiters: KeyedMutex<(ClientId, Bytes)>,
+    pub(crate) locks: Arc<LockHandler>,
     pub(crate) cluster: ClusterHandler,
     /// Status and maintenance of this member.
     pub(crate) maintenance: MaintenanceHandler,
@@ -99,56 +101,126 @@ impl Services {
         accountant: Arc<Accountant>,
         audit_log: Option<AuditLog>,
     ) -> Self {
-        // Handlers receive these parts, and do not take them from `node`.
-        let (store, raft) = (&node.store, &node.raft);
-        let kv = Arc::new(KvHandler::new(
+        let NodeState {
+            responder,
+            readiness,
+            store,
+            raft,
+            token_keys,
+            watch_hub,
+            ..
+        } = &**node;
+        let write_controller = tasks.gc.write_controller();
+        let readers = Arc::new(Readers::new(responder.clone(), store.clone()));
+        let proposer = Arc::new(Proposer::new(
             config,
-            node.clone(),
-            tasks.gc.write_controller().clone(),
+            responder.clone(),
             store.clone(),
             raft.clone(),
+            write_controller.clone(),
+            watch_hub.clone(),
         ));
-        let hasher = Hasher::new(node.clone(), store.clone());
-        let txn = Arc::new(TxnHandler::new(config, kv.clone(), node.clone(), store.clone()));
-        let authorizer = Arc::new(Authorizer::new(node.clone(), &config.auth, audit_log));
-        let gate = Arc::new(Gate::new(node.clone(), authorizer.clone(), dialer));
-        let maintenance = MaintenanceHandler::new(
-            version,
-            kv.clone(),
-            tasks,
-            hasher,
-            gate.clone(),
-            accountant.clone(),
+        let authorizer = Arc::new(Authorizer::new(
+            readiness.clone(),
+            store.clone(),
+            raft.identity().clone(),
+            &config.auth,
+            audit_log,
+        ));
+        let forwarder = Forwarder::new(responder.clone(), readiness.clone(), raft.clone(), dialer);
+        let gate = Arc::new(Gate::new(
+            responder.clone(),
+            readiness.clone(),
+            authorizer.clone(),
+            forwarder,
+        ));
+
+        // Creates a handler with clones of the parts before the semicolon.
+        macro_rules! handler {
+            ($name:ident { $($part:ident),*; $($field:ident: $value:expr),* $(,)? }) => {
+                $name { $($part: $part.clone(),)* $($field: $value,)* }
+            };
+        }
+        let kv = Arc::new(handler!(KvHandler {
+            responder, readiness, store, proposer, readers, token_keys;
+            index_lookups: IndexLookups::spawn(store.clone()),
+            value_bytes_max: config.value_bytes_max,
+            scan_lifetime: config.scan_lifetime,
+            scan_chunk_bytes: config.scan_chunk_bytes,
+        }));
+        let txn = Arc::new(handler!(TxnHandler {
+            responder, readiness, store, proposer, readers, kv;
+            counts: Arc::default(),
+            max_txn_ops: config.max_txn_ops,
+            value_bytes_max: config.value_bytes_max,
+            values_bytes_max: config.values_bytes_max,
+            scan_lifetime: config.scan_lifetime,
+        }));
+        let watches = Arc::new(handler!(WatchHandler {
+            responder, readiness, store, watch_hub, gate;
+            slow_streams: Default::default(),
+            progress_interval: config.watch_progress_interval,
+        }));
+        let leases = Arc::new(LeaseHandler::new(
+            responder.clone(),
+            readiness.clone(),
+            store.clone(),
+            proposer.clone(),
+            readers.clone(),
+            tasks.lessor.clone(),
+            &accountant,
+        ));
+        let Tasks {
+            gc,
+            scrubber,
+            compactor,
+            certificates,
+            member_changes: changes,
+            auto_membership,
+            ..
+        } = tasks;
+        let maintenance = handler!(MaintenanceHandler {
+            responder, readiness, store, raft, proposer, readers, gate, accountant, gc, scrubber, compactor,
+            certificates;
+            hasher: handler!(Hasher { responder, readiness, store; }),
+            running_check: Arc::default(),
+            version: version.into(),
+            value_bytes_max: config.value_bytes_max,
+            started: Instant::now(),
+        });
+        let transfers = Transfers::new(
+            responder.clone(),
+            store.clone(),
+            raft.clone(),
+            write_controller.clone(),
         );
-        let (client_tls, peer_tls) = (config.advertises_tls, config.peer_tls != PortTls::Disabled);
+        let scheme = |has_tls| if has_tls { "https" } else { "http" };
         Self {
             node: node.clone(),
-            watches: Arc::new(WatchHandler::new(
-                config,
-                node.clone(),
-                gate.clone(),
-                store.clone(),
-            )),
-            auth: AuthHandler::new(kv.clone(), authorizer, node.clone(), store.clone()),
-            backups: BackupHandler::new(kv.clone(), tasks.gc.write_controller().clone()),
-            new_waiters: Default::default(),
-            cluster: ClusterHandler::new(node.clone(), tasks, raft.clone()),
-            etcd_cluster: EtcdCluster::new(node.clone(), tasks, client_tls, peer_tls, raft.clone()),
-            etcd_maintenance: EtcdMaintenance::new(
-                kv.clone(),
-                maintenance.clone(),
-                node.clone(),
-                store.clone(),
-                raft.clone(),
-            ),
+            auth: handler!(AuthHandler {
+                responder, readiness, store, proposer, token_keys, authorizer;
+                passwords: Passwords::new(&node.name),
+            }),
+            backups: handler!(BackupHandler {
+                responder, readiness, store, proposer, readers;
+                transfers: Arc::new(transfers),
+            }),
+            locks: Arc::new(handler!(LockHandler {
+                responder, gate, txn, leases, watches;
+                new_waiters: Default::default(),
+            })),
+            cluster: handler!(ClusterHandler { responder, raft, changes, auto_membership; }),
+            etcd_cluster: handler!(EtcdCluster {
+                responder, readiness, raft, changes;
+                client_scheme: scheme(config.advertises_tls),
+                peer_scheme: scheme(config.peer_tls != PortTls::Disabled),
+            }),
+            etcd_maintenance: handler!(EtcdMaintenance {
+                responder, readiness, store, raft, proposer, maintenance;
+            }),
             maintenance,
-            leases: LeaseHandler::new(
-                kv.clone(),
-                tasks.lessor.clone(),
-                node.clone(),
-                store.clone(),
-                &accountant,
-            ),
+            watches,
+            leases,
             kv,
             txn,
             gate,

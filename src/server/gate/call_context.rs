@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nezha_api::codec::AnyMessage;
+use nezha_api::errors::{self, CallError};
 use nezha_api::transfer_time;
-use nezha_store::system::auth::Caller;
-use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::Instant;
+use nezha_store::system::auth::{Auth, Caller};
+use tokio::time::{Instant, timeout_at};
 use tonic::Request;
 use tonic::codegen::http::{HeaderMap, HeaderValue};
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::memory::admission::PermitSlot;
-use crate::memory::{Account, Permit};
+use crate::memory::{Account, Limits, Permit, Purpose, Slot};
 
 /// Header of the response to a forwarded call: the revision of the leader after the call.
 pub const LEADER_REVISION: &str = "nezha-revision";
@@ -93,7 +93,7 @@ pub struct CallContext {
     /// Permit for the values that a transaction copies into its log entry; held like `permit`.
     pub copies: Option<Permit>,
     /// Slot of a transaction for which apply reads key ranges; held like `permit`.
-    pub range_write: Option<Arc<OwnedSemaphorePermit>>,
+    pub range_write: Option<Arc<Slot>>,
     /// The call delays other writes of some keys, and so is not delayed itself.
     pub holds_keys: bool,
     /// Counts all memory of the call.
@@ -198,6 +198,35 @@ impl CallContext {
             holds_keys: false,
             account: self.account.clone(),
         }
+    }
+
+    /// Reserves memory for a response of `bytes`. Errors: OVERLOADED after `--admission-timeout`.
+    pub async fn reserve(&self, bytes: u64) -> Result<Permit, CallError> {
+        self.account
+            .acquire(Purpose::Response, bytes, self.deadline)
+            .await
+    }
+
+    /// Reserves memory for a call that its client does not repeat. Errors: OVERLOADED at the deadline.
+    pub async fn reserve_until_deadline(&self, purpose: Purpose, bytes: u64) -> Result<Permit, CallError> {
+        self.account
+            .acquire_until(purpose, bytes, Some(self.deadline))
+            .await
+    }
+
+    /// Returns the limits of the user, so that more connections give it no advantage. With the role `root`,
+    /// and without authentication, each connection has its own.
+    pub fn user_limits(&self, auth: &Auth) -> Limits {
+        if auth.is_root(self.caller) {
+            return self.account.limits.clone();
+        }
+        self.account.accountant().user_limits(self.caller.user_id)
+    }
+
+    /// Waits until the deadline for a future that changes nothing. Errors: TIMED_OUT, which names `what`.
+    pub async fn wait_for<T>(&self, what: &str, future: impl Future<Output = T>) -> Result<T, CallError> {
+        let result = timeout_at(self.deadline, future).await;
+        result.map_err(|_| errors::timed_out(&self.account.accountant().node, what))
     }
 
     /// Returns the token that the gate has not verified yet.

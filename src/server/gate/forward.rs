@@ -8,6 +8,7 @@ use bytes::{Buf, Bytes};
 use futures::future::OptionFuture;
 use nezha_api::codec::{AnyCodec, AnyMessage, Decode};
 use nezha_api::errors::{self, ApiError, CallError, LeaderHint, Reason};
+use nezha_raft::RaftHandle;
 use nezha_transport::Dialer;
 use tokio::time::{Instant, timeout_at};
 use tonic::body::Body;
@@ -24,8 +25,8 @@ use super::methods::{Access, ETCD_CLUSTER_SERVICE};
 use super::read_point::LEADER_WAIT;
 use super::write_stream;
 use crate::memory::admission::{AdmittedBody, BodyKind, FORWARDED_WINDOW_BYTES, MessageLimit, PermitSlot};
-use crate::memory::{Account, Admitted, Cause, Purpose, Reply, UNCOUNTED_BYTES_MAX};
-use crate::node_state::NodeState;
+use crate::memory::{Account, Admitted, Cause, Limit, Purpose, Reply, UNCOUNTED_BYTES_MAX};
+use crate::node_state::{Readiness, Responder};
 
 /// The responses of the leader are counted, because a slow client keeps them in the memory of this member.
 const RESPONSE_LIMIT: MessageLimit = MessageLimit {
@@ -38,16 +39,26 @@ const RESPONSE_LIMIT: MessageLimit = MessageLimit {
 
 /// Forwards calls to the leader.
 pub struct Forwarder {
-    node: Arc<NodeState>,
+    responder: Arc<Responder>,
+    readiness: Arc<Readiness>,
+    raft: RaftHandle,
     connection: LeaderConnection,
 }
 
 impl Forwarder {
-    /// Creates the forwarder of `node`. `dialer` connects to the leader.
-    pub fn new(node: Arc<NodeState>, dialer: Dialer) -> Self {
+    /// Creates the forwarder. `dialer` connects to the leader.
+    pub fn new(
+        responder: Arc<Responder>,
+        readiness: Arc<Readiness>,
+        raft: RaftHandle,
+        dialer: Dialer,
+    ) -> Self {
+        let connection = LeaderConnection::new(dialer, raft.identity().clone());
         Self {
-            connection: LeaderConnection::new(dialer, node.raft.identity().clone()),
-            node,
+            responder,
+            readiness,
+            raft,
+            connection,
         }
     }
 
@@ -65,21 +76,20 @@ impl Forwarder {
         decode: Decode,
     ) -> Reply<AnyMessage> {
         let (access, bytes) = (method.access(message.as_any()), message.encoded_len());
+        let limits = &call.account.limits;
         let slots = async {
             // Small calls, such as the renewals of leases, do not wait for the bytes of large ones.
-            let bytes = Some(bytes).filter(|bytes| *bytes > LARGE_MESSAGE_BYTES);
-            let bytes = bytes.map(|bytes| FORWARDED_WINDOW_BYTES.min(bytes as u32));
-            let window =
-                OptionFuture::from(bytes.map(|bytes| call.account.forwarded_bytes.acquire_many(bytes)));
-            (window.await, call.account.forwarded.acquire().await)
+            let window = bytes.min(FORWARDED_WINDOW_BYTES as usize) as u64;
+            let window = (bytes > LARGE_MESSAGE_BYTES).then(|| limits.acquire(Limit::ForwardedBytes, window));
+            (
+                OptionFuture::from(window).await,
+                limits.acquire(Limit::ForwardedCalls, 1).await,
+            )
         };
-        let Ok(_slots) = timeout_at(call.deadline, slots).await else {
-            return Err(errors::timed_out(
-                &self.node.name,
-                "the earlier calls of this connection",
-            ));
-        };
-        let info = self.node.leader_info();
+        let _slots = call
+            .wait_for("the earlier calls of this connection", slots)
+            .await?;
+        let info = self.responder.leader_info();
         let addr = info
             .leader_peer_addr
             .as_deref()
@@ -88,7 +98,7 @@ impl Forwarder {
         let attempt = Attempt {
             forwarder: self,
             leader,
-            addr: addr.ok_or_else(|| self.node.not_leader())?,
+            addr: addr.ok_or_else(|| self.responder.not_leader())?,
             path: method.row().path(call.is_etcd),
             access,
             call,
@@ -99,7 +109,7 @@ impl Forwarder {
         }
         let sending = async {
             if is_shared
-                && let Ok(_bytes) = call.account.shared_stream_bytes.try_acquire_many(bytes as u32)
+                && let Some(_bytes) = limits.try_acquire(Limit::SharedStreamBytes, bytes as u64)
                 && let Some(response) = attempt.send_shared(&request, &slot).await?
             {
                 return Ok(response);
@@ -109,12 +119,13 @@ impl Forwarder {
         };
         let sent = Instant::now();
         let response = self.wait_response(leader, access, call, sending).await?;
-        self.node.log_slow_forward(call.arrived, sent, &leader.endpoint);
+        self.responder
+            .log_slow_forward(call.arrived, sent, &leader.endpoint);
         let mut header = Vec::new();
         if call.is_etcd {
             // In etcd, the header (always field 1) names the member that the client has called. Protobuf
             // merges a second header into the first, which keeps the revision.
-            prost::encoding::message::encode(1, &self.node.etcd_header(0), &mut header);
+            prost::encoding::message::encode(1, &self.responder.etcd_header(0), &mut header);
         }
         let response = decode(&mut response.chain(&header[..]));
         let response = response.map_err(|status| attempt.client_error(status))?;
@@ -122,7 +133,7 @@ impl Forwarder {
             // etcdctl 3.4 prints the variables of a new member from the local list of this member. The wait
             // fails if the change has removed this member or the leader.
             let wait = LEADER_WAIT.min(call.deadline.duration_since(Instant::now()) / 2);
-            let _ = tokio::time::timeout(wait, Box::pin(self.node.raft.read_barrier())).await;
+            let _ = tokio::time::timeout(wait, Box::pin(self.raft.read_barrier())).await;
         }
         Ok(Admitted(response, slot.take()))
     }
@@ -138,8 +149,8 @@ impl Forwarder {
             biased;
             response = timeout_at(call.deadline, sending) => response,
             // A leader that hangs or is cut off keeps its connections open.
-            () = self.node.raft.wait_leader_replaced(leader.id), if access == Access::LeaderRead => {
-                return Err(self.node.not_leader());
+            () = self.raft.wait_leader_replaced(leader.id), if access == Access::LeaderRead => {
+                return Err(self.responder.not_leader());
             }
         };
         match response {
@@ -149,12 +160,12 @@ impl Forwarder {
                 // Health checks do not return this revision, and must not make the stale reads of a lagging
                 // member wait for it.
                 if call.origin != Origin::Internal {
-                    self.node.record_leader_revision(revision.unwrap_or(0));
+                    self.readiness.record_leader_revision(revision.unwrap_or(0));
                 }
                 Ok(response.into_inner())
             }
             Ok(Err(error)) => Err(error),
-            Err(_) => Err(no_response(&self.node.name, leader, access)),
+            Err(_) => Err(no_response(&self.responder.name, leader, access)),
         }
     }
 }
@@ -173,21 +184,21 @@ struct Attempt<'a> {
 impl Attempt<'_> {
     /// Converts an error of the leader or of the connection to the error for the client.
     fn client_error(&self, status: Status) -> CallError {
-        let (node, error) = (&self.forwarder.node, ApiError::from_status(&status));
+        let (Forwarder { responder, raft, .. }, error) = (self.forwarder, ApiError::from_status(&status));
         // Only errors of a Nezha server have a reason; all others come from the connection.
         match error.reason {
             // The client must not conclude that this member is stopping.
             Some(Reason::Stopping) => {
-                node.raft.expect_successor();
-                return errors::not_leader(&node.name, node.leader_info().term, None);
+                raft.expect_successor();
+                return errors::not_leader(&responder.name, responder.leader_info().term, None);
             }
             None | Some(Reason::WrongMember) => {}
             Some(_) => return Box::new(error),
         }
         tracing::debug!(leader = self.leader.endpoint, %status, "forwarding failed");
         connection_error(
-            &node.name,
-            node.leader_info().term,
+            &responder.name,
+            responder.leader_info().term,
             self.leader,
             self.access,
             &status,
@@ -239,9 +250,17 @@ impl Attempt<'_> {
         mut request: Request<AnyMessage>,
         slot: PermitSlot,
     ) -> Result<Response<Bytes>, CallError> {
-        let (Forwarder { node, connection }, call) = (self.forwarder, self.call);
+        let (
+            Forwarder {
+                responder,
+                raft,
+                connection,
+                ..
+            },
+            call,
+        ) = (self.forwarder, self.call);
         let channel = connection.channel(self.leader.id, self.addr, request.get_ref().encoded_len())?;
-        node.raft.identity().sign(request.metadata_mut(), self.leader.id);
+        raft.identity().sign(request.metadata_mut(), self.leader.id);
         let has_responded = Arc::new(AtomicBool::new(false));
         let admit = {
             let (account, until, has_responded) =
@@ -272,7 +291,7 @@ impl Attempt<'_> {
             }
             // Without memory for the response, the error would say that nothing was changed.
             if self.access == Access::LeaderWrite && has_responded {
-                return errors::response_failed(&node.name, &ApiError::from_status(&status));
+                return errors::response_failed(&responder.name, &ApiError::from_status(&status));
             }
             self.client_error(status)
         })

@@ -23,13 +23,12 @@ use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use nezha_api::codec::{AnyMessage, Decode};
 use nezha_api::errors::{self, CallError, LeaderHint, Reason};
-use nezha_transport::Dialer;
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::memory::{Admitted, Reply};
+use crate::memory::{Admitted, Reply, Respond};
 use crate::metrics::PROPOSALS_FAILED;
-use crate::node_state::NodeState;
+use crate::node_state::{Readiness, Responder};
 use any_method::{AnyMethod, AnyRequest, RequestMessage};
 use auth::{Authorization, Authorizer};
 use call_context::CallContext;
@@ -47,17 +46,23 @@ pub enum Route {
 
 /// The gate of one member.
 pub struct Gate {
-    node: Arc<NodeState>,
+    responder: Arc<Responder>,
+    readiness: Arc<Readiness>,
     pub authorizer: Arc<Authorizer>,
     forwarder: Forwarder,
 }
 
 impl Gate {
-    /// Creates the gate of `node`. `dialer` connects to the leader.
-    pub fn new(node: Arc<NodeState>, authorizer: Arc<Authorizer>, dialer: Dialer) -> Self {
-        let forwarder = Forwarder::new(node.clone(), dialer);
+    /// Creates the gate. `forwarder` calls the leader.
+    pub fn new(
+        responder: Arc<Responder>,
+        readiness: Arc<Readiness>,
+        authorizer: Arc<Authorizer>,
+        forwarder: Forwarder,
+    ) -> Self {
         Self {
-            node,
+            responder,
+            readiness,
             authorizer,
             forwarder,
         }
@@ -80,18 +85,17 @@ impl Gate {
     ///
     /// Errors: STOPPING; NOT_READY; NO_LEADER; TIMED_OUT; NOT_LEADER if the call may not be forwarded.
     pub fn route(&self, request: AnyRequest<'_>, call: &CallContext) -> Result<Route, CallError> {
-        let node = &self.node;
         match request.access() {
             Access::Always => {}
             Access::Local => {
-                node.check_not_stopping()?;
-                node.check_leader(call.requires_leader)?;
+                self.readiness.check_not_stopping()?;
+                self.readiness.check_leader(call.requires_leader)?;
             }
             Access::Watch => {
                 // First, because Go's client retries after this error, but not after NO_LEADER.
-                node.check_local_read()?;
-                node.check_not_minority()?;
-                node.check_leader(call.requires_leader)?;
+                self.readiness.check_local_read()?;
+                self.readiness.check_not_minority()?;
+                self.readiness.check_leader(call.requires_leader)?;
             }
             Access::LeaderRead | Access::LeaderWrite => return self.find_leader(call),
         }
@@ -99,27 +103,28 @@ impl Gate {
     }
 
     fn find_leader(&self, call: &CallContext) -> Result<Route, CallError> {
-        let node = &self.node;
-        node.check_not_stopping()?;
+        self.readiness.check_not_stopping()?;
         // Until here, nothing was proposed. After forwarding, an expired call would have an unknown outcome.
         if call.deadline <= Instant::now() {
             return Err(errors::timed_out(
-                &node.name,
+                &self.responder.name,
                 "the request to be admitted and read",
             ));
         }
-        match &node.leader_info().leader {
-            Some(leader) if leader.id == node.node_id => node.check_not_minority().map(|()| Route::Local),
+        match &self.responder.leader_info().leader {
+            Some(leader) if leader.id == self.responder.node_id => {
+                self.readiness.check_not_minority().map(|()| Route::Local)
+            }
             Some(leader) if call.may_forward() => Ok(Route::Forward(leader.clone())),
-            _ => Err(node.not_leader()),
+            _ => Err(self.responder.not_leader()),
         }
     }
 
     /// Admits a unary call, and serves it with `handler` or forwards it. Repeats it if it has found no leader
-    /// and has changed nothing, for as long as [`NodeState::wait_for_leader`] allows.
+    /// and has changed nothing, for as long as [`Readiness::wait_for_leader`] allows.
     ///
     /// Errors: from `handler`, [`Gate::admit`] and [`Forwarder::forward`].
-    pub async fn serve<Q, A, F>(
+    pub async fn serve<Q, A, R, F>(
         &self,
         method: &Method<Q>,
         message: Q,
@@ -129,7 +134,8 @@ impl Gate {
     where
         Q: RequestMessage,
         A: Message + Default + Clone + 'static,
-        F: Future<Output = Reply<A>> + Send,
+        R: Respond<Message = A>,
+        F: Future<Output = Result<R, CallError>> + Send,
     {
         let handler = |message: AnyMessage, call| erase_reply(handler(message.downcast(), call));
         let (message, decode) = (AnyMessage::new(message), AnyMessage::decode::<A>);
@@ -168,7 +174,7 @@ impl Gate {
                 return authorization.finish(result);
             };
             (message, call) = copy;
-            if !self.node.wait_for_leader(&call, started).await {
+            if !self.readiness.wait_for_leader(&call, started).await {
                 if call.may_forward() && method.access(message.as_any()) == Access::LeaderWrite {
                     PROPOSALS_FAILED.inc();
                 }
@@ -182,10 +188,13 @@ impl Gate {
 pub type ReplyFuture<'a> = BoxFuture<'a, Reply<AnyMessage>>;
 
 /// Erases the types of a handler's future and of its response.
-pub fn erase_reply<'a, A: Message + 'static>(
-    reply: impl Future<Output = Reply<A>> + Send + 'a,
+pub fn erase_reply<'a, R: Respond<Message: Message + 'static>>(
+    reply: impl Future<Output = Result<R, CallError>> + Send + 'a,
 ) -> ReplyFuture<'a> {
-    Box::pin(reply.map_ok(|Admitted(response, permit)| Admitted(AnyMessage::new(response), permit)))
+    Box::pin(reply.map_ok(|response| {
+        let Admitted(response, permit) = response.into_admitted();
+        Admitted(AnyMessage::new(response), permit)
+    }))
 }
 
 fn lacks_leader(error: &CallError) -> bool {

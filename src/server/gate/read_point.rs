@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::call_context::CallContext;
 use super::refusal::refusal_error;
-use crate::node_state::NodeState;
+use crate::node_state::Readiness;
 
 /// Maximum time for which a call of the etcd API waits until its member has started, and again until there is
 /// a leader. etcd waits too, so its clients do not repeat writes. Longer than a normal election, and shorter
@@ -18,8 +18,8 @@ pub const LEADER_WAIT: Duration = Duration::from_millis(1500);
 /// Interval at which a waiting call looks for a leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-impl NodeState {
-    /// Like [`NodeState::wait_readable`], for a read of keys. Errors: also IMPORTING.
+impl Readiness {
+    /// Like [`Readiness::wait_readable`], for a read of keys. Errors: also IMPORTING.
     pub async fn read_point(&self, is_stale: bool, call: &CallContext) -> Result<u64, CallError> {
         let revision = self.wait_readable(is_stale, call).await?;
         self.check_not_importing().map(|()| revision)
@@ -51,12 +51,14 @@ impl NodeState {
                 Ok(Err(error)) => error,
                 Err(_) => {
                     let what = "a read index, or this member to apply it";
-                    return Err(self.with_leader(errors::timed_out(&self.name, what)));
+                    return Err(self
+                        .responder
+                        .with_leader(errors::timed_out(&self.responder.name, what)));
                 }
             };
             let lacks_leader = matches!(error, ReadError::NotLeader | ReadError::Unavailable { .. });
             if !lacks_leader || !self.wait_for_leader(call, started).await {
-                return Err(self.read_error(&error));
+                return Err(self.responder.read_error(&error));
             }
             self.check_not_stopping()?;
         }

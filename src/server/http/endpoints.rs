@@ -15,6 +15,7 @@ use tonic::codegen::{BoxFuture, Service};
 
 use crate::api::etcd;
 use crate::api::maintenance::{Affects, HealthCheck, MaintenanceHandler};
+use crate::memory::Limit;
 use crate::memory::response_body::OpenCall;
 use crate::node_state::StartPhase;
 
@@ -219,7 +220,7 @@ impl Service<Request<Body>> for HttpEndpoints {
             let Some(member) = member.get().filter(|_| path == "/metrics") else {
                 return Ok(respond(member.get().ok_or_else(|| phase.text()), path, query).await);
             };
-            let _own_slot = call.account().slots.readers.acquire().await;
+            let _own_slot = call.account().limits.acquire(Limit::Readers, 1).await;
             Ok(match member.metrics(scrapes.acquire_owned().await).await {
                 Ok(metrics) => typed(StatusCode::OK, TEXT_FORMAT, metrics),
                 Err(error) => text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),

@@ -89,7 +89,7 @@ impl MemberChanges {
     /// Converts an error of Raft. `subject` names the member that was to be changed.
     pub fn call_error(&self, subject: &str, error: AdminError) -> CallError {
         match error {
-            AdminError::NotLeader { leader } => self.node.redirect(leader),
+            AdminError::NotLeader { leader } => self.node.responder.redirect(leader),
             AdminError::Refused { reason, lag } => errors::invalid_state(subject, &reason, lag),
             AdminError::Unknown { reason } => errors::outcome_unknown(&self.node.name, &reason),
         }
@@ -123,7 +123,7 @@ impl MemberChanges {
     /// Returns the committed members, at or after the call. The local membership may be outdated or
     /// uncommitted, and must not be returned to clients as certain.
     pub async fn agreed_members(&self, deadline: Instant) -> Result<Vec<MemberInfo>, CallError> {
-        self.node.confirm_leader(deadline).await?;
+        self.node.readiness.confirm_leader(deadline).await?;
         let settled = self.node.raft.committed_members();
         match tokio::time::timeout_at(deadline, settled).await {
             Ok(members) => members.map_err(|_| errors::stopping(&self.node.name)),
@@ -235,7 +235,7 @@ impl MemberChanges {
         .await?;
         tracing::info!(id, name = member.node.name, "member removed");
         // Before the response, after which the disk of the member must open nothing.
-        let _ = tokio::time::timeout_at(deadline, self.node.rotate_exposed_token_key()).await;
+        let _ = tokio::time::timeout_at(deadline, self.node.token_keys.rotate_if_exposed()).await;
         Ok(())
     }
 }

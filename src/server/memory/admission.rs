@@ -17,7 +17,6 @@ use futures::future::BoxFuture;
 use http_body::{Body as HttpBody, Frame};
 use nezha_api::codec::count_txn_submessages;
 use nezha_api::errors::{self, CallError};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tonic::Status;
@@ -25,8 +24,9 @@ use tonic::body::Body;
 
 use super::UNCOUNTED_BYTES_MAX;
 use super::accountant::{Account, Permit};
-use super::client::{Client, Count, Counted, UPLOAD_BYTES_MAX};
+use super::client::{Client, Count, Counted};
 use super::ledger::Purpose;
+use super::limits::{Limit, Slot};
 use crate::platform::Mutex;
 
 /// Size of the prefix of a gRPC message: compression flag and length.
@@ -59,7 +59,10 @@ fn pace_inflation(client: Arc<Client>) -> JoinHandle<()> {
     static INFLATING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     // In a task, because a stream that is not polled would keep the locks.
     tokio::spawn(async move {
-        let _locks = (client.inflating.lock().await, INFLATING.lock().await);
+        let _locks = (
+            client.limits.acquire(Limit::Inflations, 1).await,
+            INFLATING.lock().await,
+        );
         tokio::task::yield_now().await;
     })
 }
@@ -68,7 +71,7 @@ fn pace_inflation(client: Arc<Client>) -> JoinHandle<()> {
 pub struct Upload {
     unfinished: Option<Counted>,
     _input: Option<Counted>,
-    _slot: Option<OwnedSemaphorePermit>,
+    _slot: Option<Slot>,
 }
 
 impl Upload {
@@ -78,8 +81,7 @@ impl Upload {
         let (mut input, mut slot) = (None, None);
         // The member that forwards a call has already applied these limits.
         if account.id.member == 0 && bytes > u64::from(WINDOW_BYTES) {
-            let bytes = bytes.min(UPLOAD_BYTES_MAX.into()) as u32;
-            slot = account.uploads.clone().acquire_many_owned(bytes).await.ok();
+            slot = Some(account.limits.acquire(Limit::UploadBytes, bytes).await);
         } else if account.id.member == 0 {
             input = Some(account.count_input(bytes)?);
         }

@@ -8,29 +8,12 @@ use tokio::sync::{Semaphore, SetOnce};
 use tokio::time::Instant;
 
 use super::ledger::PURPOSES;
+use super::limits::Limits;
 use crate::platform::Mutex;
 
-/// Maximum size of the large request messages of one connection that arrive at the same time, in bytes.
-pub const UPLOAD_BYTES_MAX: u32 = 16 << 20;
-/// Maximum number of reader threads for one connection. The member has more, so that others find a free one.
-pub const READERS_MAX: usize = 48;
-/// Maximum number of calls of one connection that are forwarded to the leader at the same time.
-const FORWARDED_MAX: usize = 256;
-/// Maximum number of bytes that the large ones of these calls send before the leader admits them.
-const FORWARDED_BYTES_MAX: usize = 32 << 20;
-/// Maximum number of bytes that these calls have on the stream that all connections share. Further calls use
-/// their own streams, so that the writes of other clients do not wait behind them.
-const SHARED_STREAM_BYTES_MAX: usize = 512 << 10;
-/// Maximum number of proposals of one connection for which apply reads key ranges. Their cost does not depend
-/// on their size, and the writes of all other clients wait for them.
-pub const RANGE_WRITES_MAX: usize = 8;
 /// Maximum number of tasks of one connection in each queue of the accountant. Further tasks wait outside,
 /// where they cost no CPU time.
 const QUEUED_MAX: usize = 32;
-/// Maximum number of hashes and snapshots for etcd of one connection that run at the same time.
-const HASHES_MAX: usize = 2;
-/// Maximum size of the writes of one connection that are proposed or next in line, in bytes.
-pub const PROPOSED_BYTES_MAX: u32 = 34 << 20;
 
 /// Identifies a connection in the cluster.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -76,24 +59,6 @@ pub enum Count {
     Watches,
 }
 
-/// Limits the expensive calls of one connection, or of all connections of one user. Clones share the limits.
-#[derive(Debug, Clone)]
-pub struct Slots {
-    /// Has [`READERS_MAX`] permits.
-    pub readers: Arc<Semaphore>,
-    /// Has [`RANGE_WRITES_MAX`] permits.
-    pub range_writes: Arc<Semaphore>,
-}
-
-impl Default for Slots {
-    fn default() -> Self {
-        Self {
-            readers: Arc::new(Semaphore::new(READERS_MAX)),
-            range_writes: Arc::new(Semaphore::new(RANGE_WRITES_MAX)),
-        }
-    }
-}
-
 /// Returns the address by which all limits count a client: its IPv4 address, or its /64 network of IPv6,
 /// because one machine can use all these addresses.
 pub fn host_of(address: SocketAddr) -> IpAddr {
@@ -117,21 +82,7 @@ pub struct Client {
     pub login_revision: AtomicU64,
     /// Why the connection must end. Only the accountant sets it.
     pub cut_off: SetOnce<String>,
-    /// Has [`UPLOAD_BYTES_MAX`] permits.
-    pub uploads: Arc<Semaphore>,
-    /// Has [`PROPOSED_BYTES_MAX`] permits.
-    pub proposals: Arc<Semaphore>,
-    pub slots: Slots,
-    /// Held by the stream that inflates the next compressed message.
-    pub(super) inflating: tokio::sync::Mutex<()>,
-    /// Slots of threads that compute a hash, or write a snapshot for etcd.
-    pub hashes: Arc<Semaphore>,
-    /// Has [`FORWARDED_BYTES_MAX`] permits.
-    pub forwarded_bytes: Semaphore,
-    /// Has [`SHARED_STREAM_BYTES_MAX`] permits.
-    pub shared_stream_bytes: Semaphore,
-    /// Slots of forwarded calls.
-    pub forwarded: Semaphore,
+    pub limits: Limits,
     /// The hash of each read whose streamed response has expired recently, and the time of the expiry.
     pub expired_reads: Mutex<Vec<(u64, Instant)>>,
     /// Slots in the queues of the accountant.
@@ -148,14 +99,7 @@ impl Client {
             user_id: AtomicU64::new(0),
             login_revision: AtomicU64::new(0),
             cut_off: SetOnce::new(),
-            uploads: Arc::new(Semaphore::new(UPLOAD_BYTES_MAX as usize)),
-            proposals: Arc::new(Semaphore::new(PROPOSED_BYTES_MAX as usize)),
-            slots: Slots::default(),
-            inflating: tokio::sync::Mutex::default(),
-            hashes: Arc::new(Semaphore::new(HASHES_MAX)),
-            forwarded_bytes: Semaphore::new(FORWARDED_BYTES_MAX),
-            shared_stream_bytes: Semaphore::new(SHARED_STREAM_BYTES_MAX),
-            forwarded: Semaphore::new(FORWARDED_MAX),
+            limits: Limits::default(),
             expired_reads: Mutex::default(),
             queued: std::array::from_fn(|_| Semaphore::new(QUEUED_MAX)),
             counts: Default::default(),

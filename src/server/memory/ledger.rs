@@ -14,14 +14,12 @@ pub const RESERVE_SHARE: u64 = 16;
 /// What memory is used for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// Connections and leases. Their numbers have limits, so they never wait.
-    Fixed,
     /// Headers, unread frames and the buffers of streams, which grow without admission.
     Buffer,
     /// Forwarded requests and their responses, while they wait for admission.
     Forwarded,
-    /// Calls that may last without a limit, and their watches.
-    Stream,
+    /// Connections, leases, watches, and calls that may last without a limit.
+    LongLived,
     /// Other calls.
     Call,
     /// Request messages.

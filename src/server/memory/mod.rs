@@ -3,21 +3,26 @@
 //! One [`Accountant`] has the budget. Each connection has an [`Account`], and each use of memory holds a
 //! [`Permit`] of it. `admission` counts request messages before they are read, and `response_body` counts
 //! responses until they are sent. `fair_share` selects the connections that are cut off if others wait.
+//! `limits` has the fixed limits of each connection.
+//!
+//! The port counts each call with its request, and its response while it is sent. So a handler has no code
+//! for memory, unless it returns values: it then calls `CallContext::reserve` before it reads them, and
+//! returns [`Admitted`].
 
 mod accountant;
 pub mod admission;
 mod client;
 mod fair_share;
 mod ledger;
+mod limits;
 pub mod response_body;
 pub mod response_writer;
 
 pub use accountant::{Account, Accountant, CONNECTION_BYTES, Permit, SCAN_THREADS_MAX, SHARE_BYTES_MIN};
-pub use client::{
-    Client, ClientId, Count, Counted, PROPOSED_BYTES_MAX, RANGE_WRITES_MAX, READERS_MAX, Slots, host_of,
-};
+pub use client::{Client, ClientId, Count, Counted, host_of};
 pub use fair_share::Cause;
 pub use ledger::Purpose;
+pub use limits::{Limit, Limits, Slot};
 
 use futures::stream::BoxStream;
 use nezha_api::errors::CallError;
@@ -30,14 +35,30 @@ pub const UNCOUNTED_BYTES_MAX: u64 = 4 << 10;
 #[derive(Debug)]
 pub struct Admitted<T>(pub T, pub Option<Permit>);
 
-/// A small response needs no permit.
-impl<T> From<T> for Admitted<T> {
-    fn from(response: T) -> Self {
-        Admitted(response, None)
+/// What a handler returns: a small message, or an [`Admitted`] one.
+pub trait Respond {
+    type Message;
+
+    fn into_admitted(self) -> Admitted<Self::Message>;
+}
+
+impl<A: prost::Message> Respond for A {
+    type Message = A;
+
+    fn into_admitted(self) -> Admitted<A> {
+        Admitted(self, None)
     }
 }
 
-/// Result of a unary call.
+impl<A> Respond for Admitted<A> {
+    type Message = A;
+
+    fn into_admitted(self) -> Self {
+        self
+    }
+}
+
+/// Result of a unary call that returns values.
 pub type Reply<T> = Result<Admitted<T>, CallError>;
 
 /// Result of a call with a stream of responses.

@@ -80,7 +80,7 @@ impl OpenCall {
         // The health checks of other members never wait.
         if self.0.admitted.get().is_none() && !self.account().id.is_member() {
             let (purpose, bytes) = if is_endless {
-                (Purpose::Stream, STREAM_BYTES)
+                (Purpose::LongLived, STREAM_BYTES)
             } else {
                 (Purpose::Call, CALL_BYTES)
             };

@@ -2,14 +2,14 @@
 
 use tokio::time::Instant;
 
-use super::NodeState;
+use super::responder::Responder;
 
 fn millis(from: Instant, to: Instant) -> f64 {
     let micros = to.saturating_duration_since(from).as_micros();
     micros as f64 / 1000.0
 }
 
-impl NodeState {
+impl Responder {
     /// Logs a request that arrived at `arrived` if it is slow. `log` receives the time since then, in
     /// milliseconds.
     fn if_slow(&self, arrived: Instant, log: impl FnOnce(Instant, f64)) {

@@ -8,26 +8,44 @@ use std::time::Duration;
 use nezha_api::log::auth_change::Change;
 use nezha_api::log::request::Request;
 use nezha_api::log::{AuthChange, TokenKey};
-use nezha_store::command;
+use nezha_raft::{NodeId, RaftHandle};
 use nezha_store::index::feature_level;
 use nezha_store::system::auth::token_key;
-
-use super::NodeState;
+use nezha_store::{Store, command};
+use tokio::sync::Mutex;
 
 /// Interval between two checks.
 const INTERVAL: Duration = Duration::from_millis(200);
 
-impl NodeState {
+/// Creates and replaces the key of tokens.
+pub struct TokenKeys {
+    node_id: NodeId,
+    raft: RaftHandle,
+    store: Arc<Store>,
+    /// Held during a rotation, so that one cause replaces the key only once.
+    rotating: Mutex<()>,
+}
+
+impl TokenKeys {
+    pub(super) fn new(node_id: NodeId, raft: RaftHandle, store: Arc<Store>) -> Self {
+        Self {
+            node_id,
+            raft,
+            store,
+            rotating: Mutex::default(),
+        }
+    }
+
     /// Checks the key regularly, until the runtime ends.
-    pub(crate) async fn watch_token_key(self: Arc<Self>) {
+    pub(crate) async fn run(self: Arc<Self>) {
         loop {
             tokio::time::sleep(INTERVAL).await;
-            self.rotate_exposed_token_key().await;
+            self.rotate_if_exposed().await;
         }
     }
 
     /// Returns a new key. It is private if the feature level of the cluster allows this.
-    pub(crate) fn new_token_key(&self) -> TokenKey {
+    pub(crate) fn generate(&self) -> TokenKey {
         let is_private = self.store.index().state().feature_level >= feature_level::V0_3;
         // During a change of the members, 0 causes one more rotation at most.
         token_key::generate(is_private.then(|| self.former_members().unwrap_or(0)))
@@ -45,14 +63,14 @@ impl NodeState {
 
     /// On the leader: replaces the key if it is not private, or older than the last removal of a member.
     /// After a failure, the next check tries again.
-    pub(crate) async fn rotate_exposed_token_key(&self) {
-        let _rotating = self.rotating_token_key.lock().await;
+    pub(crate) async fn rotate_if_exposed(&self) {
+        let _rotating = self.rotating.lock().await;
         let old = self.store.auth().state().settings.token_key.clone();
         let Some(old) = old.filter(|_| self.raft.metrics().is_leader()) else {
             return;
         };
         let is_exposed = |former| !old.is_private || old.former_members != former;
-        let new = self.new_token_key();
+        let new = self.generate();
         if new.is_private && self.former_members().is_some_and(is_exposed) {
             let change = Some(Change::ReplaceTokenKey(new));
             let command = command::request(Request::Auth(AuthChange { change }));

@@ -91,7 +91,7 @@ impl Leadership {
     }
 
     fn is_leader(&self) -> bool {
-        let info = self.node.leader_info();
+        let info = self.node.responder.leader_info();
         info.leader
             .as_ref()
             .is_some_and(|leader| leader.id == self.node.node_id)

@@ -97,7 +97,7 @@ impl Tasks {
         spawn(self.lessor.clone().run());
         spawn(self.compactor.clone().run());
         spawn(upgrade::run(raft.clone(), node.node_id, store.clone()));
-        spawn(node.clone().watch_token_key());
+        spawn(node.token_keys.clone().run());
         spawn(become_ready(node.clone(), config.initial_cluster_state.clone()));
         spawn(Leadership::new(node.clone(), writes.clone(), dialer.clone()).run());
         spawn(self.auto_membership.clone().run());
@@ -112,7 +112,7 @@ impl Tasks {
 async fn become_ready(state: Arc<NodeState>, cluster_state: InitialClusterState) {
     // Fails only if Raft has stopped, which `Node::ended` reports.
     if state.raft.wait_ready().await.is_ok() {
-        state.set_ready();
+        state.readiness.set_ready();
         if let InitialClusterState::ConfigMap(name) = cluster_state {
             tokio::spawn(async move { kubernetes::record_cluster(&name).await });
         }

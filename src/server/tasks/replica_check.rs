@@ -200,7 +200,7 @@ impl ReplicaCheck {
             } else {
                 sleep(INTERVAL.mul_f64(rand::random_range(0.8..1.2))).await;
             }
-            if self.node.is_ready() {
+            if self.node.readiness.is_ready() {
                 has_agreed = self.check_range().await;
             }
         }

@@ -22,14 +22,13 @@ use nezha_api::v1::ImportStep;
 use nezha_vlog::{Command, Entry, Payload, RecordRef};
 use parking_lot::MutexGuard;
 
-use super::command::DecodedCommand;
-use super::index::feature_level;
-use super::index::{Index, IndexError};
+use super::command::{self, DecodedCommand};
+use super::index::{Index, IndexError, feature_level};
 use super::system::auth::{self, Auth, Caller};
 use super::system::{Alarms, Backups, ImportState, alarm, backup, lease};
-use super::txn::{CommandError, CommandResult, PinnedView, RangeRead, Refusal, TxnResult};
-use super::{Store, SuperVersion, command};
-
+use super::txn::{CommandError, CommandResult, RangeRead, Refusal, TxnResult};
+use super::{Store, SuperVersion};
+use crate::PinnedView;
 use batch::Batch;
 pub use change::Change;
 pub(crate) use change::account;

@@ -132,8 +132,11 @@ fn only_scans_of_clients_count_as_scanned_bytes() {
     };
     super_version.index().scan(&ScanRange::all(), &mut visit).unwrap();
     let scanned_after = |mut reader: ValueReader, range: std::ops::Range<usize>| {
-        let mut pending = all[range].iter().cloned();
-        while reader.next_of(&mut pending).unwrap().is_some() {}
+        all[range]
+            .iter()
+            .for_each(|(key, entry)| reader.push(key.clone(), entry.clone()));
+        reader.submit();
+        while reader.pop().unwrap().is_some() {}
         let stats = node.store.segment_stats(u64::MAX).unwrap().segments;
         stats.iter().map(|stat| stat.scanned_bytes).sum::<u64>()
     };

@@ -1,5 +1,6 @@
 //! Reads of keys and values from a pinned state.
 
 pub mod children;
+pub mod cursor;
 pub mod super_version;
 pub mod value_reader;

@@ -141,35 +141,14 @@ impl ValueReader {
         self.submitted[0].pop(&self.super_version, self.is_local)
     }
 
-    /// Returns the index entry of the row that `pop` would return, so that the caller can reserve memory for
-    /// a long value first.
-    pub fn peek(&mut self) -> Option<&IndexEntry> {
+    /// Returns the key and the index entry of the row that `pop` would return.
+    pub fn peek(&mut self) -> Option<(&Bytes, &IndexEntry)> {
         self.drop_popped_batch();
         let first = self.submitted.front()?;
         let later = self.submitted.iter().skip(1);
         let ahead = later.map(|batch| (batch.long_bytes / BATCH_BYTES).max(1) as usize);
         (!first.is_waiting || self.draining || ahead.sum::<usize>() >= BATCHES_AHEAD)
-            .then(|| &first.slots[0].entry)
-    }
-
-    /// Returns the next of `rows` with its verified value, and pushes as many as prefetching needs; `None`
-    /// after the last one.
-    ///
-    /// Errors and blocking: as [`ValueReader::pop`].
-    pub fn next_of(
-        &mut self,
-        rows: &mut impl Iterator<Item = (Bytes, IndexEntry)>,
-    ) -> Result<Option<ValueRow>, StoreError> {
-        loop {
-            if let Some(row) = self.pop()? {
-                return Ok(Some(row));
-            }
-            let Some((key, entry)) = rows.next() else {
-                self.submit();
-                return self.pop();
-            };
-            self.push(key, entry);
-        }
+            .then(|| (&first.slots[0].key, &first.slots[0].entry))
     }
 
     fn drop_popped_batch(&mut self) {

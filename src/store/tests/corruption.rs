@@ -312,9 +312,10 @@ fn a_range_read_fetches_its_corrupt_records_in_one_round_trip() {
     }));
     (0..40).step_by(2).for_each(|n| drop(flip(&fs, &node, &key(n))));
     let mut reader = ValueReader::new(node.store.super_version());
-    let mut rows = (0..60).map(|n| (key(n).into(), node.store.index().get(&key(n)).unwrap().unwrap()));
+    (0..60).for_each(|n| reader.push(key(n).into(), node.store.index().get(&key(n)).unwrap().unwrap()));
+    reader.submit();
     for n in 0..60 {
-        let value = reader.next_of(&mut rows).ok().map(|row| row.unwrap().value());
+        let value = reader.pop().ok().map(|row| row.unwrap().value());
         assert_eq!(value, (n != 4).then(|| vec![n; VALUE_BYTES].into()));
     }
     assert_eq!(Vec::from_iter(requests.try_iter()), [20]);

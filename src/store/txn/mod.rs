@@ -18,7 +18,7 @@ mod result;
 pub use auth_error::AuthError;
 pub use compare::{Branch, Step, TxnState};
 pub use count::CountCache;
-pub use pending::{PendingRange, PinnedView};
+pub use pending::PendingRange;
 pub use prepare::{PreparedTxn, compared_keys, copied_keys, prepare, reads_values};
 pub use range::{
     Overlay, Pair, RANGES_BYTES_MAX, RangeError, RangeMemory, RangeResult, Visitor, collect_range,

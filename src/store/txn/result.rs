@@ -7,10 +7,10 @@ use nezha_api::etcd::AlarmType;
 use nezha_vlog::format::BODY_LEN_MAX;
 
 use super::auth_error::AuthError;
-use super::pending::{PendingRange, PinnedView};
+use super::pending::PendingRange;
 use super::range::{Pair, RANGES_BYTES_MAX, RangeError, RangeMemory, RangeResult};
 use crate::index::{AppliedState, IndexError};
-use crate::{StoreError, SuperVersion};
+use crate::{PinnedView, StoreError, SuperVersion};
 
 /// Result of a command. Only the member that has proposed it has the results of its operations.
 pub struct CommandResult {

@@ -15,29 +15,31 @@ use nezha_store::txn::AuthError;
 use nezha_store::{Store, command};
 use prost::Message;
 
-use super::kv::KvHandler;
+use crate::api::proposer::Proposer;
 use crate::gate::auth::Authorizer;
 use crate::gate::call_context::CallContext;
-use crate::gate::refusal::{auth_error, refusal_error};
-use crate::memory::{Admitted, Purpose, Reply};
-use crate::node_state::NodeState;
-use passwords::Passwords;
+use crate::gate::refusal::auth_error;
+use crate::memory::{Admitted, Reply};
+use crate::node_state::{Readiness, Responder, TokenKeys};
+pub use passwords::Passwords;
 
 /// Implements `Auth` and `AuthService`.
 pub struct AuthHandler {
-    node: Arc<NodeState>,
-    store: Arc<Store>,
-    kv: Arc<KvHandler>,
-    authorizer: Arc<Authorizer>,
-    passwords: Passwords,
+    pub(super) responder: Arc<Responder>,
+    pub(super) readiness: Arc<Readiness>,
+    pub(super) store: Arc<Store>,
+    pub(super) proposer: Arc<Proposer>,
+    pub(super) token_keys: Arc<TokenKeys>,
+    pub(super) authorizer: Arc<Authorizer>,
+    pub(super) passwords: Passwords,
 }
 
 /// Defines the handlers that propose `$change(request)`.
 macro_rules! changes {
     ($($handler:ident($request:ty) -> $response:ident = $change:expr;)*) => {$(
-        pub async fn $handler(&self, request: $request, call: CallContext) -> Reply<$response> {
+        pub async fn $handler(&self, request: $request, call: CallContext) -> Result<$response, CallError> {
             let header = self.propose($change(request), call).await?;
-            Ok($response { header }.into())
+            Ok($response { header })
         }
     )*};
 }
@@ -47,21 +49,6 @@ fn find_user<'a>(state: &'a AuthState, name: &str) -> Result<&'a User, AuthError
 }
 
 impl AuthHandler {
-    pub fn new(
-        kv: Arc<KvHandler>,
-        authorizer: Arc<Authorizer>,
-        node: Arc<NodeState>,
-        store: Arc<Store>,
-    ) -> Self {
-        Self {
-            passwords: Passwords::new(&node.name),
-            node,
-            store,
-            kv,
-            authorizer,
-        }
-    }
-
     changes! {
         disable(AuthDisableRequest) -> AuthDisableResponse = Change::Disable;
         user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse = Change::DeleteUser;
@@ -75,28 +62,36 @@ impl AuthHandler {
             Change::RevokePermission;
     }
 
-    pub async fn enable(&self, _: AuthEnableRequest, call: CallContext) -> Reply<AuthEnableResponse> {
+    pub async fn enable(
+        &self,
+        _: AuthEnableRequest,
+        call: CallContext,
+    ) -> Result<AuthEnableResponse, CallError> {
         let header = self
-            .propose(Change::Enable(self.node.new_token_key()), call)
+            .propose(Change::Enable(self.token_keys.generate()), call)
             .await?;
-        Ok(AuthEnableResponse { header }.into())
+        Ok(AuthEnableResponse { header })
     }
 
-    pub async fn rotate_key(&self, _: RotateKeyRequest, call: CallContext) -> Reply<RotateKeyResponse> {
+    pub async fn rotate_key(
+        &self,
+        _: RotateKeyRequest,
+        call: CallContext,
+    ) -> Result<RotateKeyResponse, CallError> {
         // Members of 0.2.0 would keep their cached tokens, so the call needs the feature level of this key.
         let key = TokenKey {
             is_private: true,
-            ..self.node.new_token_key()
+            ..self.token_keys.generate()
         };
         let header = self.propose(Change::ReplaceTokenKey(key), call).await?;
-        Ok(RotateKeyResponse { header }.into())
+        Ok(RotateKeyResponse { header })
     }
 
     pub async fn user_add(
         &self,
         request: AuthUserAddRequest,
         call: CallContext,
-    ) -> Reply<AuthUserAddResponse> {
+    ) -> Result<AuthUserAddResponse, CallError> {
         let (name, mut hash) = (request.name, None);
         if !request.options.unwrap_or_default().no_password {
             hash = Some(
@@ -108,14 +103,14 @@ impl AuthHandler {
         let header = self
             .propose(Change::AddUser(UserPassword { name, hash }), call)
             .await?;
-        Ok(AuthUserAddResponse { header }.into())
+        Ok(AuthUserAddResponse { header })
     }
 
     pub async fn user_change_password(
         &self,
         request: AuthUserChangePasswordRequest,
         call: CallContext,
-    ) -> Reply<AuthUserChangePasswordResponse> {
+    ) -> Result<AuthUserChangePasswordResponse, CallError> {
         let name = request.name;
         let hash = Some(
             self.passwords
@@ -125,13 +120,13 @@ impl AuthHandler {
         let header = self
             .propose(Change::ChangePassword(UserPassword { name, hash }), call)
             .await?;
-        Ok(AuthUserChangePasswordResponse { header }.into())
+        Ok(AuthUserChangePasswordResponse { header })
     }
 
     async fn propose(&self, change: Change, call: CallContext) -> Result<Option<ResponseHeader>, CallError> {
         let command = command::request_of(call.caller, Request::Auth(AuthChange { change: Some(change) }));
-        let result = self.kv.write(command, call).await?.map_err(refusal_error)?;
-        Ok(Some(self.node.etcd_header(result.revision)))
+        let result = self.proposer.write(command, call).await?;
+        Ok(Some(self.responder.etcd_header(result.revision)))
     }
 
     /// Checks a password, and returns a token. Writes no log entry.
@@ -142,7 +137,7 @@ impl AuthHandler {
         &self,
         login: AuthenticateRequest,
         call: CallContext,
-    ) -> Reply<AuthenticateResponse> {
+    ) -> Result<AuthenticateResponse, CallError> {
         let caught_up = self.authorizer.catch_up(&call).await;
         let name = login.name.clone();
         let read = || {
@@ -174,10 +169,10 @@ impl AuthHandler {
             login_revision,
         };
         let (header, token) = (
-            Some(self.node.local_etcd_header()),
+            Some(self.responder.local_etcd_header()),
             self.authorizer.tokens.issue(&key, caller),
         );
-        Ok(AuthenticateResponse { header, token }.into())
+        Ok(AuthenticateResponse { header, token })
     }
 
     pub async fn status(&self, _: AuthStatusRequest, call: CallContext) -> Reply<AuthStatusResponse> {
@@ -256,10 +251,10 @@ impl AuthHandler {
         read: impl FnOnce(Option<ResponseHeader>, &AuthState) -> Result<A, AuthError>,
     ) -> Reply<A> {
         let header = self
-            .node
-            .etcd_header(self.node.wait_readable(false, &call).await?);
+            .responder
+            .etcd_header(self.readiness.wait_readable(false, &call).await?);
         // Waits while memory is short. The size is known only after the read.
-        let permit = call.account.acquire(Purpose::Response, 1, call.deadline).await?;
+        let permit = call.reserve(1).await?;
         let response = read(Some(header), &self.store.auth().state()).map_err(auth_error)?;
         permit.resize(response.encoded_len() as u64);
         Ok(Admitted(response, Some(permit)))

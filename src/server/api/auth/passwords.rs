@@ -48,7 +48,7 @@ const FAILURES_MAX: NonZero<usize> = NonZero::new(16_384).expect("it is above ze
 /// An HMAC with the key of the caches. Clients cannot compute it, so comparisons need no constant time.
 type Digest = [u8; 32];
 
-pub(super) struct Passwords {
+pub struct Passwords {
     node: String,
     connections: KeyedMutex<ClientId>,
     names: KeyedMutex<String>,
@@ -100,7 +100,7 @@ fn is_correct(password: &str, hash: &Secret) -> bool {
 }
 
 impl Passwords {
-    pub(super) fn new(node: &str) -> Self {
+    pub fn new(node: &str) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Self {
             node: node.to_owned(),

@@ -17,7 +17,7 @@ use nezha_etcd_snapshot::{SCHEMA_VERSION, Sorter};
 use nezha_raft::ChunkWriter;
 use nezha_store::txn::Refusal;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot};
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -28,8 +28,8 @@ use crate::api::etcd::convert;
 use crate::gate::call_context::CallContext;
 use crate::gate::refusal::refusal_error;
 use crate::memory::response_writer::grpc_body;
-use crate::memory::{Account, Permit, Purpose};
-use crate::node_state::NodeState;
+use crate::memory::{Account, Limit, Permit, Purpose};
+use crate::node_state::{Readiness, Responder};
 use crate::platform::spawn_isolated;
 
 /// Length of the blob of a response.
@@ -44,11 +44,16 @@ const MAJORITY_WAIT: Duration = Duration::from_secs(4);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Starts a snapshot, and returns the body of its response.
-pub(super) async fn start(transfers: Arc<Transfers>, call: CallContext) -> Result<Body, CallError> {
-    let slot = timeout_at(call.deadline, call.account.hashes.clone().acquire_owned()).await;
-    let what = "other snapshots and hashes of this connection";
-    let slot = slot.map_err(|_| errors::timed_out(&transfers.node.name, what))?;
-    catch_up(&transfers.node, &call).await?;
+pub(super) async fn start(
+    transfers: Arc<Transfers>,
+    readiness: &Readiness,
+    call: CallContext,
+) -> Result<Body, CallError> {
+    let slot = call.account.limits.acquire(Limit::Hashes, 1);
+    let slot = call
+        .wait_for("other snapshots and hashes of this connection", slot)
+        .await?;
+    catch_up(&transfers.responder, readiness, &call).await?;
     let (account, sorted_bytes) = (call.account, AtomicU64::new(0));
     let export = Arc::new(Export {
         transfers,
@@ -75,15 +80,15 @@ pub(super) async fn start(transfers: Arc<Transfers>, call: CallContext) -> Resul
 
 /// Waits until this member has all acknowledged writes. As in etcd, a member without a majority continues,
 /// because operators then need its data most.
-async fn catch_up(node: &NodeState, call: &CallContext) -> Result<(), CallError> {
+async fn catch_up(responder: &Responder, readiness: &Readiness, call: &CallContext) -> Result<(), CallError> {
     let (now, mut attempt) = (Instant::now(), call.clone());
     attempt.deadline = now + call.deadline.saturating_duration_since(now) / 2;
-    while let Err(error) = node.wait_readable(false, &attempt).await {
-        let has_leader = node.leader_info().leader.is_some();
-        let is_ready = node.is_ready();
+    while let Err(error) = readiness.wait_readable(false, &attempt).await {
+        let has_leader = responder.leader_info().leader.is_some();
+        let is_ready = readiness.is_ready();
         if is_ready {
             // Fails immediately if this member may serve no read at all.
-            node.wait_readable(true, call).await?;
+            readiness.wait_readable(true, call).await?;
         }
         if Instant::now() >= attempt.deadline.min(now + MAJORITY_WAIT) {
             if has_leader {
@@ -93,7 +98,7 @@ async fn catch_up(node: &NodeState, call: &CallContext) -> Result<(), CallError>
                 // It may lack even the users. After NOT_READY, etcdctl would retry for many minutes.
                 let reason = "no leader since the start of this member; start a majority of the members, or \
                               see `kvd recover --help`";
-                return Err(errors::invalid_state(&node.name, reason, None));
+                return Err(errors::invalid_state(&responder.name, reason, None));
             }
             tracing::warn!("no leader: the snapshot for etcd may lack the latest writes");
             break;
@@ -117,16 +122,16 @@ impl Export {
         let Self {
             transfers, account, ..
         } = &**self;
-        let (node, this) = (&transfers.node, self.clone());
+        let (executor, this) = (transfers.store.executor(), self.clone());
         let (bytes, until) = (
             account.thread_bytes() + 2 * RUN_BYTES as u64,
             Instant::now() + IDLE_TIMEOUT,
         );
         let memory = account.acquire(Purpose::Keys, bytes, until).await?;
         let sorting = transfers.sorting.clone().lock_owned().await;
-        let (mut out, mut chunks) = ChunkWriter::new(node.store.executor().clone(), BLOB_BYTES);
+        let (mut out, mut chunks) = ChunkWriter::new(executor.clone(), BLOB_BYTES);
         let ((measured_tx, measured), (end_tx, end)) = (oneshot::channel(), oneshot::channel());
-        node.store.executor().spawn_detached(move || {
+        executor.spawn_detached(move || {
             let _ = end_tx.send(this.write(sorting, measured_tx, &mut out));
             drop(memory);
         });
@@ -138,13 +143,13 @@ impl Export {
                 "snapshot exceeds etcd's recommended 8 GiB; prefer `kvctl backup` for backups"
             );
         }
-        let (mut remaining_bytes, mut limiter) = (bytes, node.raft.catch_up_limiter().clone());
+        let (mut remaining_bytes, mut limiter) = (bytes, transfers.raft.catch_up_limiter().clone());
         while let Some(blob) = chunks.recv().await {
             let blob = blob.map_err(|error| transfers.export_error(error))?;
             let len = blob.len() as u64;
             remaining_bytes = remaining_bytes.saturating_sub(len);
             let response = SnapshotResponse {
-                header: Some(node.etcd_header(revision)),
+                header: Some(transfers.responder.etcd_header(revision)),
                 remaining_bytes,
                 blob,
                 version: SCHEMA_VERSION.to_owned(),
@@ -174,7 +179,7 @@ impl Export {
         measured: oneshot::Sender<(u64, u64)>,
         out: &mut ChunkWriter,
     ) -> io::Result<()> {
-        let store = &self.transfers.node.store;
+        let store = &self.transfers.store;
         let super_version = store.super_version();
         let view = super_version.index().view().map_err(to_io_error)?;
         if view.is_importing().map_err(to_io_error)? {

@@ -15,16 +15,17 @@ use nezha_api::v1::{
     ReadSnapshotRequest, ReadSnapshotResponse, RecordBackupRequest, RecordBackupResponse,
 };
 use nezha_raft::encode_entries;
-use nezha_store::{StoreError, command, log_position};
+use nezha_store::{Store, StoreError, command, log_position};
 use tonic::body::Body;
 
-use super::kv::KvHandler;
+use crate::api::proposer::Proposer;
+use crate::api::readers::Readers;
 use crate::gate::call_context::CallContext;
-use crate::gate::refusal::refusal_error;
-use crate::memory::{Admitted, Purpose, Reply};
-use crate::node_state::NodeState;
-use crate::space::WriteController;
-use transfer::{CHUNK_BYTES, Transfers};
+use crate::memory::{Admitted, Reply};
+use crate::node_state::{Readiness, Responder};
+use transfer::CHUNK_BYTES;
+
+pub use transfer::Transfers;
 
 /// Maximum length of the name of a chain.
 const CHAIN_BYTES_MAX: usize = 64;
@@ -33,23 +34,19 @@ const FRAME_OVERHEAD_BYTES: u64 = 48;
 
 /// Implements `BackupService`.
 pub struct BackupHandler {
-    node: Arc<NodeState>,
-    kv: Arc<KvHandler>,
-    transfers: Arc<Transfers>,
+    pub(super) responder: Arc<Responder>,
+    pub(super) readiness: Arc<Readiness>,
+    pub(super) store: Arc<Store>,
+    pub(super) proposer: Arc<Proposer>,
+    pub(super) readers: Arc<Readers>,
+    pub(super) transfers: Arc<Transfers>,
 }
 
 impl BackupHandler {
-    /// Creates the service for the node of `kv`.
-    pub fn new(kv: Arc<KvHandler>, write_controller: Arc<WriteController>) -> Self {
-        let node = kv.node.clone();
-        let transfers = Arc::new(Transfers::new(node.clone(), write_controller));
-        Self { node, kv, transfers }
-    }
-
     /// Waits until this member has applied all acknowledged writes. Returns the time before the wait.
     async fn catch_up(&self, call: &CallContext) -> Result<u64, CallError> {
-        let time_ms = self.node.store.executor().clock_ms();
-        self.node.wait_readable(false, call).await.map(|_| time_ms)
+        let time_ms = self.store.executor().clock_ms();
+        self.readiness.wait_readable(false, call).await.map(|_| time_ms)
     }
 
     /// Returns the current position, and whether the log follows an earlier one.
@@ -57,10 +54,10 @@ impl BackupHandler {
         &self,
         request: GetPositionRequest,
         call: CallContext,
-    ) -> Reply<GetPositionResponse> {
+    ) -> Result<GetPositionResponse, CallError> {
         let time_ms = self.catch_up(&call).await?;
-        let (header, log) = (self.node.local_header(), self.node.store.log());
-        let position = log_position(&self.node.store.index().state(), header.cluster_id, time_ms);
+        let (header, log) = (self.responder.local_header(), self.store.log());
+        let position = log_position(&self.store.index().state(), header.cluster_id, time_ms);
         // The term differs if all members were started from older copies of their disks.
         let is_in_log = |after: &LogPosition| {
             after.cluster_id == position.cluster_id && after.index <= position.index && {
@@ -71,14 +68,14 @@ impl BackupHandler {
                 ids.any(|id| (id.index, id.term) == (after.index, after.term))
             }
         };
-        Ok(Admitted::from(GetPositionResponse {
+        Ok(GetPositionResponse {
             header: Some(header),
             position: Some(position),
             log_bytes: request
                 .after
                 .filter(is_in_log)
                 .map(|after| log.bytes_since(after.index)),
-        }))
+        })
     }
 
     /// Starts a snapshot, or returns a chunk of it.
@@ -87,58 +84,53 @@ impl BackupHandler {
         request: ReadSnapshotRequest,
         call: CallContext,
     ) -> Reply<ReadSnapshotResponse> {
-        let header = self.node.local_header();
+        let header = self.responder.local_header();
         if request.transfer_id != 0 {
-            let permit = call
-                .account
-                .acquire(Purpose::Response, CHUNK_BYTES as u64, call.deadline)
-                .await?;
+            let permit = call.reserve(CHUNK_BYTES as u64).await?;
             let mut response = self.transfers.read(request).await?;
             response.header = Some(header);
             return Ok(Admitted(response, Some(permit)));
         }
         let time_ms = self.catch_up(&call).await?;
         let (transfer_id, state) = self.transfers.start().await?;
-        Ok(Admitted::from(ReadSnapshotResponse {
+        let response = ReadSnapshotResponse {
             transfer_id,
             position: Some(log_position(&state, header.cluster_id, time_ms)),
             estimated_bytes: state.live_bytes + state.keys * FRAME_OVERHEAD_BYTES + state.history.bytes(),
             header: Some(header),
             ..ReadSnapshotResponse::default()
-        }))
+        };
+        Ok(Admitted(response, None))
     }
 
     /// Returns the body of a response with a snapshot file of etcd.
     pub async fn etcd_snapshot(&self, call: CallContext) -> Result<Body, CallError> {
-        etcd_stream::start(self.transfers.clone(), call).await
+        etcd_stream::start(self.transfers.clone(), &self.readiness, call).await
     }
 
     /// Returns applied log entries of about one chunk.
     pub async fn read_log(&self, request: ReadLogRequest, call: CallContext) -> Reply<ReadLogResponse> {
         // A member that replays its log may not have applied the users yet.
-        self.node.check_local_read()?;
-        let permit = call
-            .account
-            .acquire(Purpose::Response, CHUNK_BYTES as u64, call.deadline)
-            .await?;
-        let (node, first) = (self.node.clone(), request.first_index);
-        let read = self.kv.on_reader(&call, move || {
-            let store = &node.store;
+        self.readiness.check_local_read()?;
+        let permit = call.reserve(CHUNK_BYTES as u64).await?;
+        let (responder, store, first) = (self.responder.clone(), self.store.clone(), request.first_index);
+        let read = self.readers.run(&call, move || {
             let end = request.last_index.min(store.applied_index()) + 1;
             let read = store.log().entries(first..end, CHUNK_BYTES as u64);
-            let failed = |error| node.local_store_error(&StoreError::log(&store.data().log_dir(), error));
+            let failed =
+                |error| responder.local_store_error(&StoreError::log(&store.data().log_dir(), error));
             let mut entries = read.map_err(failed)?;
             if entries.first().is_none_or(|entry| entry.log_id.index != first) {
                 let reason = format!("log entry {first} is purged, or not applied yet");
-                return Err(errors::invalid_state(&node.name, &reason, None));
+                return Err(errors::invalid_state(&responder.name, &reason, None));
             }
             let redacted = entries.iter_mut().try_for_each(command::redact);
-            redacted.map_err(|error| node.local_store_error(&error.into()))?;
+            redacted.map_err(|error| responder.local_store_error(&error.into()))?;
             let response = ReadLogResponse {
-                header: Some(node.local_header()),
+                header: Some(responder.local_header()),
                 next_index: first + entries.len() as u64,
                 entries: encode_entries(entries)
-                    .map_err(|e| errors::internal(&node.name, &e.to_string(), false))?,
+                    .map_err(|e| errors::internal(&responder.name, &e.to_string(), false))?,
             };
             permit.resize(response.entries.len() as u64);
             Ok(Admitted(response, Some(permit)))
@@ -151,16 +143,16 @@ impl BackupHandler {
         &self,
         request: RecordBackupRequest,
         call: CallContext,
-    ) -> Reply<RecordBackupResponse> {
+    ) -> Result<RecordBackupResponse, CallError> {
         if request.chain.len() > CHAIN_BYTES_MAX {
             let reason = format!("has {} bytes, limit {CHAIN_BYTES_MAX}", request.chain.len());
             return Err(errors::invalid_request("chain", &reason));
         }
-        let clock_ms = self.node.store.executor().clock_ms();
-        if !request.chain.is_empty() && !self.node.store.backups().has_chain() {
+        let clock_ms = self.store.executor().clock_ms();
+        if !request.chain.is_empty() && !self.store.backups().has_chain() {
             // Without a history, the log has had no time so far.
             let clock = command::request_of(call.caller, Request::ClockMs(clock_ms));
-            self.kv.write(clock, call.clone()).await?.map_err(refusal_error)?;
+            self.proposer.write(clock, call.clone()).await?;
         }
         let progress = BackupProgress {
             chain: request.chain,
@@ -169,8 +161,8 @@ impl BackupHandler {
             clock_ms,
         };
         let command = command::request_of(call.caller, Request::Backup(progress));
-        let result = self.kv.write(command, call).await?.map_err(refusal_error)?;
-        let header = Some(self.node.header(result.revision));
-        Ok(RecordBackupResponse { header }.into())
+        let result = self.proposer.write(command, call).await?;
+        let header = Some(self.responder.header(result.revision));
+        Ok(RecordBackupResponse { header })
     }
 }

@@ -12,13 +12,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use nezha_api::errors::{self, CallError};
 use nezha_api::v1::{ReadSnapshotRequest, ReadSnapshotResponse};
-use nezha_raft::ChunkWriter;
+use nezha_raft::{ChunkWriter, RaftHandle};
 use nezha_store::index::AppliedState;
-use nezha_store::{StoreError, export_with_hash};
+use nezha_store::{Store, StoreError, export_with_hash};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, sleep_until, timeout};
 
-use crate::node_state::NodeState;
+use crate::node_state::Responder;
 use crate::platform::{Mutex, spawn_isolated};
 use crate::space::WriteController;
 
@@ -37,8 +37,10 @@ const SPACE_INTERVAL: Duration = Duration::from_millis(100);
 type ChunkRequest = (u64, oneshot::Sender<Result<ReadSnapshotResponse, CallError>>);
 
 /// The running transfers of a member.
-pub(super) struct Transfers {
-    pub node: Arc<NodeState>,
+pub struct Transfers {
+    pub(super) responder: Arc<Responder>,
+    pub(super) store: Arc<Store>,
+    pub(super) raft: RaftHandle,
     /// Held while a snapshot for etcd sorts its keys.
     pub sorting: Arc<tokio::sync::Mutex<()>>,
     write_controller: Arc<WriteController>,
@@ -47,9 +49,16 @@ pub(super) struct Transfers {
 }
 
 impl Transfers {
-    pub(super) fn new(node: Arc<NodeState>, write_controller: Arc<WriteController>) -> Self {
+    pub fn new(
+        responder: Arc<Responder>,
+        store: Arc<Store>,
+        raft: RaftHandle,
+        write_controller: Arc<WriteController>,
+    ) -> Self {
         Self {
-            node,
+            responder,
+            store,
+            raft,
             sorting: Arc::default(),
             write_controller,
             slots: Arc::new(Semaphore::new(TRANSFERS_MAX)),
@@ -61,11 +70,11 @@ impl Transfers {
     pub(super) async fn start(self: &Arc<Self>) -> Result<(u64, AppliedState), CallError> {
         let slot = self.slots.clone().try_acquire_owned().map_err(|_| {
             let what = format!("{TRANSFERS_MAX} backups are reading snapshots");
-            errors::overloaded(&self.node.name, &what, IDLE_TIMEOUT)
+            errors::overloaded(&self.responder.name, &what, IDLE_TIMEOUT)
         })?;
         let (id, (sender, mut requests)) = (rand::random_range(1..=u64::MAX), mpsc::channel(1));
         self.by_id.lock().insert(id, sender);
-        let (super_version, executor) = (self.node.store.super_version(), self.node.store.executor());
+        let (super_version, executor) = (self.store.super_version(), self.store.executor());
         let (out, chunks) = ChunkWriter::new(executor.clone(), CHUNK_BYTES);
         let ((state_tx, state), (hash_tx, hash)) = (oneshot::channel(), oneshot::channel());
         executor.spawn_detached(move || {
@@ -124,7 +133,7 @@ impl Transfers {
 
     pub(super) fn aborted(&self, reason: &str) -> CallError {
         errors::invalid_state(
-            &self.node.name,
+            &self.responder.name,
             &format!("the snapshot was aborted: {reason}"),
             None,
         )
@@ -132,7 +141,7 @@ impl Transfers {
 
     pub(super) fn export_error(&self, error: io::Error) -> CallError {
         match error.downcast::<StoreError>() {
-            Ok(error) => self.node.local_store_error(&error),
+            Ok(error) => self.responder.local_store_error(&error),
             Err(error) => error
                 .downcast()
                 .unwrap_or_else(|error| self.aborted(&error.to_string())),
@@ -146,7 +155,7 @@ impl Transfers {
         mut chunks: mpsc::Receiver<io::Result<Bytes>>,
         mut hash: oneshot::Receiver<io::Result<Bytes>>,
     ) -> Result<ReadSnapshotResponse, CallError> {
-        let mut limiter = self.node.raft.catch_up_limiter().clone();
+        let mut limiter = self.raft.catch_up_limiter().clone();
         // The client requests this response again after a lost connection.
         let (mut last, mut last_offset) = (ReadSnapshotResponse::default(), 0);
         while let Ok(Some((offset, responder))) = timeout(IDLE_TIMEOUT, requests.recv()).await {
@@ -202,13 +211,9 @@ impl Transfers {
             if let Err(error) = self.check_sort_space(sorted_bytes.load(Ordering::Relaxed)) {
                 return error;
             }
-            let store = self.node.store.clone();
-            let pinned = self
-                .node
-                .store
-                .executor()
-                .spawn_blocking(move || store.pinned_bytes());
-            let is_leader = self.node.raft.metrics().role.is_leader();
+            let store = self.store.clone();
+            let pinned = self.store.executor().spawn_blocking(move || store.pinned_bytes());
+            let is_leader = self.raft.metrics().role.is_leader();
             if pinned.await.unwrap_or(0) > self.write_controller.current_space().spare_bytes(is_leader) {
                 return self.aborted("writes need the space that it pins");
             }

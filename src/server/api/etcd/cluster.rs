@@ -14,56 +14,42 @@ use nezha_raft::{MemberInfo, NodeId, RaftHandle, addr_problem};
 use crate::api::cluster::check_remove;
 use crate::gate::call_context::CallContext;
 use crate::membership::changes::{MemberChanges, check_peer_addr};
-use crate::memory::{Admitted, Reply};
-use crate::node_state::NodeState;
-use crate::tasks::Tasks;
+use crate::node_state::{Readiness, Responder};
 
 /// Implements `Cluster`.
 pub struct EtcdCluster {
-    raft: RaftHandle,
-    node: Arc<NodeState>,
-    changes: Arc<MemberChanges>,
-    client_scheme: &'static str,
-    peer_scheme: &'static str,
+    pub(crate) responder: Arc<Responder>,
+    pub(crate) readiness: Arc<Readiness>,
+    pub(crate) raft: RaftHandle,
+    pub(crate) changes: Arc<MemberChanges>,
+    /// The ports of all members use TLS as the ports of this one do.
+    pub(crate) client_scheme: &'static str,
+    pub(crate) peer_scheme: &'static str,
 }
 
 impl EtcdCluster {
-    /// Serves the members that `node` knows. The ports of all members use TLS as the ports of this one do.
-    pub fn new(
-        node: Arc<NodeState>,
-        tasks: &Tasks,
-        client_tls: bool,
-        peer_tls: bool,
-        raft: RaftHandle,
-    ) -> Self {
-        let scheme = |tls| if tls { "https" } else { "http" };
-        Self {
-            node,
-            changes: tasks.member_changes.clone(),
-            client_scheme: scheme(client_tls),
-            peer_scheme: scheme(peer_tls),
-            raft,
-        }
-    }
-
     /// Returns the members.
     pub async fn member_list(
         &self,
         request: MemberListRequest,
         call: CallContext,
-    ) -> Reply<MemberListResponse> {
+    ) -> Result<MemberListResponse, CallError> {
         if request.linearizable {
-            self.node.confirm_leader(call.deadline).await?;
+            self.readiness.confirm_leader(call.deadline).await?;
         }
         let members = self.raft.metrics().members;
-        Ok(Admitted::from(MemberListResponse {
-            header: Some(self.node.etcd_header(0)),
+        Ok(MemberListResponse {
+            header: Some(self.responder.etcd_header(0)),
             members: members.iter().map(|member| self.to_proto(member)).collect(),
-        }))
+        })
     }
 
     /// Adds a learner of Raft. The leader promotes it when it has caught up, unless a learner is requested.
-    pub async fn member_add(&self, request: MemberAddRequest, call: CallContext) -> Reply<MemberAddResponse> {
+    pub async fn member_add(
+        &self,
+        request: MemberAddRequest,
+        call: CallContext,
+    ) -> Result<MemberAddResponse, CallError> {
         let addr = peer_addr(&request.peer_ur_ls)?;
         let promotion = if request.is_learner {
             Promotion::OnRequest
@@ -72,11 +58,11 @@ impl EtcdCluster {
         };
         let added = self.changes.add_unstarted(addr, promotion, call.deadline).await;
         let added = added.map_err(convert_refusal)?;
-        Ok(Admitted::from(MemberAddResponse {
-            header: Some(self.node.etcd_header(0)),
+        Ok(MemberAddResponse {
+            header: Some(self.responder.etcd_header(0)),
             member: Some(self.to_proto(&added)),
             members: self.members_after(added.id, Some(added)),
-        }))
+        })
     }
 
     /// Removes a member.
@@ -84,7 +70,7 @@ impl EtcdCluster {
         &self,
         request: MemberRemoveRequest,
         call: CallContext,
-    ) -> Reply<MemberRemoveResponse> {
+    ) -> Result<MemberRemoveResponse, CallError> {
         let (member, others) = self.find(request.id, &call).await?;
         if check_remove(&others, &member).is_err() {
             let text = "re-configuration failed due to not enough started members";
@@ -92,10 +78,10 @@ impl EtcdCluster {
         }
         let removed = self.changes.remove(&member, call.deadline).await;
         removed.map_err(convert_refusal)?;
-        Ok(Admitted::from(MemberRemoveResponse {
-            header: Some(self.node.etcd_header(0)),
+        Ok(MemberRemoveResponse {
+            header: Some(self.responder.etcd_header(0)),
             members: self.members_after(member.id, None),
-        }))
+        })
     }
 
     /// Changes the peer address of a member. Operators of etcd make this call before they move the member.
@@ -103,13 +89,13 @@ impl EtcdCluster {
         &self,
         request: MemberUpdateRequest,
         call: CallContext,
-    ) -> Reply<MemberUpdateResponse> {
+    ) -> Result<MemberUpdateResponse, CallError> {
         let addr = peer_addr(&request.peer_ur_ls)?;
         let (mut member, others) = self.find(request.id, &call).await?;
         let old = member.clone();
         check_peer_addr(&others, &addr).map_err(convert_refusal)?;
         // The other voters check a new address of the leader in the background.
-        let needs_others = member.id == self.node.node_id && others.iter().any(|other| other.voter);
+        let needs_others = member.id == self.responder.node_id && others.iter().any(|other| other.voter);
         member.node.planned_peer_addr = None;
         if member.is_unstarted()
             || addr == member.node.peer_addr
@@ -121,10 +107,10 @@ impl EtcdCluster {
         }
         let updated = self.changes.update(old, &member, call.deadline).await;
         updated.map_err(convert_refusal)?;
-        Ok(Admitted::from(MemberUpdateResponse {
-            header: Some(self.node.etcd_header(0)),
+        Ok(MemberUpdateResponse {
+            header: Some(self.responder.etcd_header(0)),
             members: self.members_after(member.id, Some(member)),
-        }))
+        })
     }
 
     /// Promotes a learner to a voter.
@@ -132,7 +118,7 @@ impl EtcdCluster {
         &self,
         request: MemberPromoteRequest,
         call: CallContext,
-    ) -> Reply<MemberPromoteResponse> {
+    ) -> Result<MemberPromoteResponse, CallError> {
         let (mut member, _) = self.find(request.id, &call).await?;
         if !is_learner(&member) || member.node.read_replica {
             return Err(refused(Reason::InvalidState, "can only promote a learner member"));
@@ -140,10 +126,10 @@ impl EtcdCluster {
         let promoted = self.changes.promote(&member, call.deadline).await;
         promoted.map_err(convert_refusal)?;
         member.voter = true;
-        Ok(Admitted::from(MemberPromoteResponse {
-            header: Some(self.node.etcd_header(0)),
+        Ok(MemberPromoteResponse {
+            header: Some(self.responder.etcd_header(0)),
             members: self.members_after(member.id, Some(member)),
-        }))
+        })
     }
 
     /// Returns the member `id`, and all others.

@@ -1,14 +1,11 @@
 //! Errors with the codes and texts of etcd, which its clients compare.
 
-use http_body::Frame;
-use http_body_util::BodyExt;
 use nezha_api::errors::{self, CallError, Reason};
 use tonic::body::Body;
 use tonic::codegen::http::Response;
 use tonic::{Code, Status};
 
 use crate::gate::call_context::CallContext;
-use crate::memory::response_writer::trailers;
 
 /// Converts the error with which a response leaves the server. tonic or the admission may have created it.
 pub fn convert_error(response: Response<Body>) -> Response<Body> {
@@ -16,15 +13,6 @@ pub fn convert_error(response: Response<Body>) -> Response<Body> {
         Some(status) if status.code() != Code::Ok => convert(status.into()).into_http(),
         _ => response,
     }
-}
-
-/// Converts the error at the end of a streamed response.
-pub fn convert_trailers(body: Body) -> Body {
-    Body::new(body.map_frame(|frame: Frame<_>| {
-        let status = frame.trailers_ref().and_then(Status::from_header_map);
-        let converted = status.and_then(|status| trailers(&convert(status.into())).ok());
-        converted.unwrap_or(frame)
-    }))
 }
 
 /// Converts an error of the common core. Other errors remain as they are.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::alarm_request::AlarmAction;
 use nezha_api::etcd::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
@@ -9,56 +10,38 @@ use nezha_api::etcd::{
     StatusRequest, StatusResponse,
 };
 use nezha_api::log::request::Request as LogRequest;
-use nezha_api::{errors, v1};
+use nezha_api::v1;
 use nezha_raft::{AdminError, RaftHandle, ServerState};
 use nezha_store::{Store, command};
 use tonic::Code;
 
 use super::VERSION;
 use super::errors::with_etcd_text;
-use crate::api::kv::KvHandler;
 use crate::api::maintenance::MaintenanceHandler;
+use crate::api::proposer::Proposer;
 use crate::gate::call_context::CallContext;
-use crate::gate::refusal::refusal_error;
-use crate::memory::{Admitted, Reply};
-use crate::node_state::NodeState;
+use crate::node_state::{Readiness, Responder};
 
 /// Implements `Maintenance`.
 pub struct EtcdMaintenance {
-    node: Arc<NodeState>,
-    store: Arc<Store>,
-    raft: RaftHandle,
-    kv: Arc<KvHandler>,
-    maintenance: MaintenanceHandler,
+    pub(crate) responder: Arc<Responder>,
+    pub(crate) readiness: Arc<Readiness>,
+    pub(crate) store: Arc<Store>,
+    pub(crate) raft: RaftHandle,
+    pub(crate) proposer: Arc<Proposer>,
+    pub(crate) maintenance: MaintenanceHandler,
 }
 
 impl EtcdMaintenance {
-    /// Translates the calls of `maintenance`. Alarms are written by `kv`.
-    pub fn new(
-        kv: Arc<KvHandler>,
-        maintenance: MaintenanceHandler,
-        node: Arc<NodeState>,
-        store: Arc<Store>,
-        raft: RaftHandle,
-    ) -> Self {
-        Self {
-            kv,
-            maintenance,
-            node,
-            store,
-            raft,
-        }
-    }
-
     /// Returns the active alarms, or changes an alarm and returns it. Runs on the leader.
-    pub async fn alarm(&self, request: AlarmRequest, call: CallContext) -> Reply<AlarmResponse> {
+    pub async fn alarm(&self, request: AlarmRequest, call: CallContext) -> Result<AlarmResponse, CallError> {
         let (Ok(action), Ok(alarm_type)) = (
             AlarmAction::try_from(request.action),
             AlarmType::try_from(request.alarm),
         ) else {
             return Err(errors::invalid_request("alarm", "unknown alarm or action"));
         };
-        self.node.confirm_leader(call.deadline).await?;
+        self.readiness.confirm_leader(call.deadline).await?;
         let active = self.store.alarms().active.clone();
         let alarm = AlarmMember {
             member_id: request.member_id,
@@ -70,7 +53,7 @@ impl EtcdMaintenance {
             AlarmAction::Deactivate if !active.contains(&alarm) => Vec::new(),
             AlarmAction::Activate | AlarmAction::Deactivate => {
                 let command = command::request_of(call.caller, LogRequest::Alarm(request));
-                self.kv.write(command, call).await?.map_err(refusal_error)?;
+                self.proposer.write(command, call).await?;
                 tracing::warn!(
                     action = action.as_str_name(),
                     alarm = alarm_type.as_str_name(),
@@ -80,8 +63,8 @@ impl EtcdMaintenance {
                 vec![alarm]
             }
         };
-        let header = Some(self.node.local_etcd_header());
-        Ok(AlarmResponse { header, alarms }.into())
+        let header = Some(self.responder.local_etcd_header());
+        Ok(AlarmResponse { header, alarms })
     }
 
     /// Completes a list of alarms with the problems of this member, and keeps only the requested type.
@@ -93,12 +76,11 @@ impl EtcdMaintenance {
     }
 
     /// Returns the state of this member.
-    pub async fn status(&self, _: StatusRequest, call: CallContext) -> Reply<StatusResponse> {
+    pub async fn status(&self, _: StatusRequest, call: CallContext) -> Result<StatusResponse, CallError> {
         let status = self
             .maintenance
             .status(v1::StatusRequest::default(), call)
-            .await?
-            .0;
+            .await?;
         let metrics = self.raft.metrics();
         let leader = metrics.leader.map_or(0, |(id, _)| id);
         let mut alarms = self.store.alarms().active.clone();
@@ -117,8 +99,8 @@ impl EtcdMaintenance {
         if leader == 0 {
             errors.insert(0, "etcdserver: no leader".to_owned());
         }
-        Ok(Admitted::from(StatusResponse {
-            header: Some(self.node.local_etcd_header()),
+        Ok(StatusResponse {
+            header: Some(self.responder.local_etcd_header()),
             version: VERSION.to_owned(),
             db_size: status.disk_bytes.cast_signed(),
             leader,
@@ -131,34 +113,42 @@ impl EtcdMaintenance {
             storage_version: String::new(),
             db_size_quota: 0,
             downgrade_info: Some(Default::default()),
-        }))
+        })
     }
 
     /// Frees the garbage of this member. Unlike in etcd, other calls continue.
-    pub async fn defragment(&self, _: DefragmentRequest, call: CallContext) -> Reply<DefragmentResponse> {
+    pub async fn defragment(
+        &self,
+        _: DefragmentRequest,
+        call: CallContext,
+    ) -> Result<DefragmentResponse, CallError> {
         self.maintenance.reclaim(0, &call).await?;
-        Ok(Admitted::from(DefragmentResponse::default()))
+        Ok(DefragmentResponse::default())
     }
 
     /// Returns a hash of the keys, the values and the history of this member.
     ///
     /// It omits the system table: clients compare members at the same revision, which leases and alarms do
     /// not change.
-    pub async fn hash(&self, _: HashRequest, call: CallContext) -> Reply<HashResponse> {
-        let HashKvResponse { header, hash, .. } = self.hash_kv(HashKvRequest::default(), call).await?.0;
-        Ok(HashResponse { header, hash }.into())
+    pub async fn hash(&self, _: HashRequest, call: CallContext) -> Result<HashResponse, CallError> {
+        let HashKvResponse { header, hash, .. } = self.hash_kv(HashKvRequest::default(), call).await?;
+        Ok(HashResponse { header, hash })
     }
 
     /// Like [`EtcdMaintenance::hash`], up to a revision.
-    pub async fn hash_kv(&self, request: HashKvRequest, call: CallContext) -> Reply<HashKvResponse> {
+    pub async fn hash_kv(
+        &self,
+        request: HashKvRequest,
+        call: CallContext,
+    ) -> Result<HashKvResponse, CallError> {
         let request = v1::HashRequest {
             revision: request.revision.max(0).cast_unsigned(),
             history_start: 1,
             ..v1::HashRequest::default()
         };
         let hashed = self.maintenance.hasher.hash(request, &call).await?;
-        Ok(Admitted::from(HashKvResponse {
-            header: Some(self.node.local_etcd_header()),
+        Ok(HashKvResponse {
+            header: Some(self.responder.local_etcd_header()),
             hash: hashed
                 .hash
                 .first_chunk()
@@ -168,14 +158,18 @@ impl EtcdMaintenance {
                 compacted => compacted.cast_signed(),
             },
             hash_revision: hashed.header.map_or(0, |header| header.revision).cast_signed(),
-        }))
+        })
     }
 
     /// Transfers leadership. As in etcd, only the leader accepts this call.
-    pub async fn move_leader(&self, request: MoveLeaderRequest, _: CallContext) -> Reply<MoveLeaderResponse> {
+    pub async fn move_leader(
+        &self,
+        request: MoveLeaderRequest,
+        _: CallContext,
+    ) -> Result<MoveLeaderResponse, CallError> {
         let target = request.target_id;
         match self.raft.transfer_leader(Some(target)).await {
-            Ok(_) => Ok(Admitted::from(MoveLeaderResponse::default())),
+            Ok(_) => Ok(MoveLeaderResponse::default()),
             Err(AdminError::NotLeader { .. }) => Err(with_etcd_text(Code::FailedPrecondition, "not leader")),
             Err(AdminError::Refused { reason, .. }) => {
                 tracing::info!(reason, "refused to transfer leadership");

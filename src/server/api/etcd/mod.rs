@@ -8,7 +8,7 @@ pub mod errors;
 mod maintenance;
 
 pub use cluster::EtcdCluster;
-pub use errors::{convert, convert_error, convert_trailers, stream_status};
+pub use errors::{convert, convert_error, stream_status};
 pub use maintenance::EtcdMaintenance;
 
 /// Version of etcd that Nezha reports. Clients decide by it which calls they make: from 3.5.13 on, the

@@ -8,7 +8,7 @@ use prost::Message;
 use super::{KvHandler, validate};
 use crate::gate::call_context::CallContext;
 use crate::gate::key_ranges::children_range;
-use crate::memory::{Admitted, Purpose, Reply};
+use crate::memory::{Admitted, Reply};
 
 impl KvHandler {
     /// Returns one page of children. Errors: OVERLOADED if there is no memory for it.
@@ -23,18 +23,15 @@ impl KvHandler {
             return Err(errors::invalid_request("delimiter", &text));
         }
         let is_stale = validate::is_stale(request.consistency)?;
-        self.node.read_point(is_stale, &call).await?;
+        self.readiness.read_point(is_stale, &call).await?;
         // The page is in memory twice while it is encoded.
         let bytes = 2 * CHILDREN_BYTES_MAX as u64;
-        let permit = call
-            .account
-            .acquire(Purpose::Response, bytes, call.deadline)
-            .await?;
-        let node = self.node.clone();
+        let permit = call.reserve(bytes).await?;
+        let responder = self.responder.clone();
         // The thread has the permit, because it continues if the call is canceled.
         let read = self.read_at(0, &call, move |view, revision| {
             let mut page = list_children(view, range, &request)?;
-            page.header = Some(node.header(revision));
+            page.header = Some(responder.header(revision));
             permit.resize((size_of_val(&*page.children) + 2 * page.encoded_len()) as u64);
             Ok(Admitted(page, Some(permit)))
         });

@@ -18,7 +18,7 @@ use super::read::{KeyRead, metadata};
 use super::{KvHandler, validate};
 use crate::gate::call_context::CallContext;
 use crate::gate::refusal::refusal_error;
-use crate::memory::{Admitted, Purpose, Reply, UNCOUNTED_BYTES_MAX};
+use crate::memory::{Admitted, Reply, UNCOUNTED_BYTES_MAX};
 
 /// Maximum number of versions in a response, and their memory in bytes.
 const VERSIONS_MAX: usize = 256;
@@ -53,17 +53,14 @@ impl KvHandler {
     /// Lists the versions of a key.
     pub async fn versions(&self, request: VersionsRequest, call: CallContext) -> Reply<VersionsResponse> {
         validate::key(&request.key)?;
-        self.node.read_point(false, &call).await?;
-        let node = self.node.clone();
-        let permit = call
-            .account
-            .acquire(Purpose::Response, VERSIONS_BYTES, call.deadline)
-            .await?;
+        self.readiness.read_point(false, &call).await?;
+        let responder = self.responder.clone();
+        let permit = call.reserve(VERSIONS_BYTES).await?;
         let read = self.read_at(request.revision, &call, move |view, revision| {
             let versions = HistoryReader::new(view).versions(&request.key, revision, VERSIONS_MAX + 1)?;
             let oldest_revision = view.state().compacted().max(1);
             Ok(VersionsResponse {
-                header: Some(node.header(view.state().revision)),
+                header: Some(responder.header(view.state().revision)),
                 next_revision: versions
                     .get(VERSIONS_MAX)
                     .map_or(0, |next| next.revision.max(oldest_revision)),
@@ -79,8 +76,8 @@ impl KvHandler {
         &self,
         request: RevisionAtRequest,
         call: CallContext,
-    ) -> Reply<RevisionAtResponse> {
-        self.node.read_point(false, &call).await?;
+    ) -> Result<RevisionAtResponse, CallError> {
+        self.readiness.read_point(false, &call).await?;
         let read = self.read_at(0, &call, move |view, _| {
             let reader = HistoryReader::new(view);
             let start_ms = Some(reader.start_ms()?).filter(|_| view.state().history.is_on());
@@ -88,10 +85,9 @@ impl KvHandler {
         });
         let revision = read.await?.1.map_err(time_too_early)?;
         Ok(RevisionAtResponse {
-            header: Some(self.node.local_header()),
+            header: Some(self.responder.local_header()),
             revision,
-        }
-        .into())
+        })
     }
 
     /// Drops the revisions below that of the request. Gc frees their space in the background.
@@ -99,14 +95,13 @@ impl KvHandler {
         self: &Arc<Self>,
         request: CompactionRequest,
         call: CallContext,
-    ) -> Reply<CompactionResponse> {
+    ) -> Result<CompactionResponse, CallError> {
         let command = command::request_of(call.caller, Request::Compact(request.revision));
-        let result = self.write(command, call).await?.map_err(refusal_error)?;
+        let result = self.proposer.write(command, call).await?;
         tracing::info!(revision = request.revision, "history compacted on request");
         Ok(CompactionResponse {
-            header: Some(self.node.etcd_header(result.revision)),
-        }
-        .into())
+            header: Some(self.responder.etcd_header(result.revision)),
+        })
     }
 
     /// Runs `read` on a blocking thread, with a view that has `revision` (0: the current one). Also returns
@@ -117,10 +112,10 @@ impl KvHandler {
         call: &CallContext,
         read: impl FnOnce(&dyn IndexView, u64) -> Result<T, IndexError> + Send + 'static,
     ) -> Result<(Arc<SuperVersion>, T), CallError> {
-        self.node.check_applied(revision)?;
-        let (super_version, node) = (self.store.super_version(), self.node.clone());
-        let read = self.on_reader(call, move || {
-            let failed = |error: IndexError| node.store_error(&error.into());
+        self.readiness.check_applied(revision)?;
+        let (super_version, responder) = (self.store.super_version(), self.responder.clone());
+        let read = self.readers.run(call, move || {
+            let failed = |error: IndexError| responder.store_error(&error.into());
             let result = super_version.index().with_view(|view| {
                 read(
                     view,

@@ -12,8 +12,6 @@ use nezha_vlog::format::BODY_LEN_MAX;
 
 use super::{KvHandler, validate};
 use crate::gate::call_context::CallContext;
-use crate::gate::refusal::refusal_error;
-use crate::memory::Reply;
 use crate::tasks::lease_expiry::TTL_MAX;
 
 /// Maximum number of keys, and of leases, in one step.
@@ -28,10 +26,10 @@ impl KvHandler {
         request: ImportRequest,
         leases_max: u64,
         call: CallContext,
-    ) -> Reply<ImportResponse> {
+    ) -> Result<ImportResponse, CallError> {
         self.validate_import(&request, leases_max)?;
         let (id, step) = (request.id, request.step());
-        let token_key = (step == ImportStep::Finish).then(|| self.node.new_token_key());
+        let token_key = (step == ImportStep::Finish).then(|| self.token_keys.generate());
         // Copies, so that the values are freed with the request.
         let keys = Vec::from_iter(request.keys.iter().map(|pair| Bytes::copy_from_slice(&pair.key)));
         let command = command::import(call.caller, request, token_key);
@@ -40,7 +38,7 @@ impl KvHandler {
             "keys",
             "exceed 64 MiB; use several steps",
         )?;
-        let result = self.write(command, call.clone()).await?.map_err(refusal_error)?;
+        let result = self.proposer.write(command, call.clone()).await?;
         let discarding = self.store.import_state().is_discarding;
         match step {
             ImportStep::Begin if !discarding => tracing::info!(id, "import started, rejecting other clients"),
@@ -49,14 +47,14 @@ impl KvHandler {
         }
         let super_version = self.store.super_version();
         let hash = self
-            .on_reader(&call, move || read_back(&super_version, keys))
+            .readers
+            .run(&call, move || read_back(&super_version, keys))
             .await?;
         Ok(ImportResponse {
-            header: Some(self.node.header(result.revision)),
+            header: Some(self.responder.header(result.revision)),
             discarding,
-            hash: hash.map_err(|error| self.node.local_store_error(&error))?,
-        }
-        .into())
+            hash: hash.map_err(|error| self.responder.local_store_error(&error))?,
+        })
     }
 
     fn validate_import(&self, request: &ImportRequest, leases_max: u64) -> Result<(), CallError> {
@@ -71,7 +69,7 @@ impl KvHandler {
         )?;
         for pair in &request.keys {
             validate::key(&pair.key)?;
-            validate::value(&pair.value, self.limits.value_bytes_max)?;
+            validate::value(&pair.value, self.value_bytes_max)?;
             let is_valid = (1..=pair.mod_revision).contains(&pair.create_revision)
                 && (1..=NUMBER_MAX).contains(&pair.version);
             require(is_valid, "keys", "have an invalid revision or version")?;

@@ -33,13 +33,13 @@ struct Lookup {
 }
 
 /// Queue of lookups.
-pub(super) struct IndexLookups {
+pub struct IndexLookups {
     queue: mpsc::UnboundedSender<Lookup>,
 }
 
 impl IndexLookups {
     /// Starts the task that distributes lookups to threads. It ends when the queue is dropped.
-    pub(super) fn spawn(store: Arc<Store>) -> IndexLookups {
+    pub fn spawn(store: Arc<Store>) -> IndexLookups {
         let (queue, waiting) = mpsc::unbounded_channel();
         tokio::spawn(distribute(store, waiting));
         IndexLookups { queue }

@@ -1,4 +1,4 @@
-//! Gets of one key, and the threads that read from the disk.
+//! Gets of one key.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::{KvHandler, validate};
 use crate::gate::call_context::CallContext;
-use crate::memory::{Account, Admitted, Permit, Purpose, READERS_MAX, Reply, UNCOUNTED_BYTES_MAX};
+use crate::memory::{Account, Admitted, Permit, Purpose, Reply, UNCOUNTED_BYTES_MAX};
 
 /// Returns the metadata of a key.
 pub fn metadata(entry: &IndexEntry) -> KeyMetadata {
@@ -74,7 +74,7 @@ impl KvHandler {
     /// memory for it.
     pub async fn get(&self, request: GetRequest, call: CallContext) -> Reply<GetResponse> {
         let is_stale = validate::get(&request)?;
-        let revision = self.node.read_point(is_stale, &call).await?;
+        let revision = self.readiness.read_point(is_stale, &call).await?;
         let (confirmed, super_version) = (Instant::now(), self.store.super_version());
         let mut read = if request.revision != 0 {
             Box::pin(self.get_past(request, &call)).await?
@@ -94,8 +94,8 @@ impl KvHandler {
                 }
             }
         };
-        self.node.log_slow_read(call.arrived, confirmed);
-        read.response.header = Some(self.node.header(read.revision));
+        self.responder.log_slow_read(call.arrived, confirmed);
+        read.response.header = Some(self.responder.header(read.revision));
         Ok(Admitted(read.response, read.permit))
     }
 
@@ -109,7 +109,7 @@ impl KvHandler {
         account: &Account,
     ) -> Result<TryRead, CallError> {
         let in_memory = super_version.index().try_get(&request.key);
-        let Some(found) = in_memory.map_err(|e| self.node.store_error(&e.into()))? else {
+        let Some(found) = in_memory.map_err(|e| self.responder.store_error(&e.into()))? else {
             return Ok(TryRead::Blocked(None));
         };
         let Some(entry) = found else {
@@ -128,7 +128,7 @@ impl KvHandler {
             }
         }
         let value = super_version.try_read(&entry, &request.key);
-        Ok(match value.map_err(|error| self.node.store_error(&error))? {
+        Ok(match value.map_err(|error| self.responder.store_error(&error))? {
             Some(value) => TryRead::Done(KeyRead::found(revision, about, value, permit)),
             None => TryRead::Blocked(Some(entry)),
         })
@@ -158,18 +158,16 @@ impl KvHandler {
         let bytes = entry.value_len() as u64;
         let mut permit = None;
         if bytes > uncounted_bytes_max {
-            permit = Some(
-                call.account
-                    .acquire(Purpose::Response, bytes, call.deadline)
-                    .await?,
-            );
+            permit = Some(call.reserve(bytes).await?);
         }
         let in_memory = super_version.try_read(&entry, &request.key);
-        let value = match in_memory.map_err(|error| self.node.store_error(&error))? {
+        let value = match in_memory.map_err(|error| self.responder.store_error(&error))? {
             Some(value) => value,
             None => {
-                let read = self.on_reader(call, move || super_version.read(&entry, &request.key));
-                read.await?.map_err(|error| self.node.store_error(&error))?
+                let read = self
+                    .readers
+                    .run(call, move || super_version.read(&entry, &request.key));
+                read.await?.map_err(|error| self.responder.store_error(&error))?
             }
         };
         Ok(KeyRead::found(revision, about, value, permit))
@@ -181,53 +179,10 @@ impl KvHandler {
         key: Bytes,
         call: &CallContext,
     ) -> Result<Option<(Arc<SuperVersion>, IndexEntry)>, CallError> {
-        let found = tokio::time::timeout_at(call.deadline, self.index_lookups.get(key)).await;
-        match found {
-            Ok(Ok(found)) => found.map_err(|error| self.node.store_error(&error)),
-            Ok(Err(_)) => Err(errors::stopping(&self.node.name)),
-            Err(_) => Err(errors::timed_out(&self.node.name, "a lookup in the index")),
-        }
-    }
-
-    /// Like [`KvHandler::on_reader`], but ends at the deadline. `read` receives a function that returns true
-    /// when the caller no longer waits.
-    pub async fn on_cancelable_reader<T: Send + 'static>(
-        &self,
-        call: &CallContext,
-        read: impl FnOnce(&dyn Fn() -> bool) -> T + Send + 'static,
-    ) -> Result<T, CallError> {
-        let caller = Arc::new(());
-        let waiting = Arc::downgrade(&caller);
-        let read = self.on_reader(call, move || read(&|| waiting.strong_count() == 0));
-        let read = tokio::time::timeout_at(call.deadline, read).await;
-        read.map_err(|_| errors::timed_out(&self.node.name, "the keys to be read"))?
-    }
-
-    /// Runs `read` on a blocking thread, when a reader slot is free.
-    pub async fn on_reader<T: Send + 'static>(
-        &self,
-        call: &CallContext,
-        read: impl FnOnce() -> T + Send + 'static,
-    ) -> Result<T, CallError> {
-        let slots = async {
-            let readers = self.slots(call).readers;
-            let own = readers.clone().acquire_owned().await;
-            let is_first = readers.available_permits() + 1 == READERS_MAX;
-            let shared = if is_first {
-                &self.first_readers
-            } else {
-                &self.readers
-            };
-            (own, shared.clone().acquire_owned().await)
-        };
-        let Ok(slots) = tokio::time::timeout_at(call.deadline, slots).await else {
-            return Err(errors::timed_out(&self.node.name, "a free reader thread"));
-        };
-        let read = self.store.executor().spawn_blocking(move || {
-            let _slots = slots;
-            read()
-        });
-        read.await
-            .map_err(|e| errors::internal(&self.node.name, &format!("the reader thread failed: {e}"), false))
+        let found = call
+            .wait_for("a lookup in the index", self.index_lookups.get(key))
+            .await?;
+        let found = found.map_err(|_| errors::stopping(&self.responder.name))?;
+        found.map_err(|error| self.responder.store_error(&error))
     }
 }

@@ -13,8 +13,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use crate::api::lease::TTL_DENIED;
-use crate::api::{Services, etcd};
+use super::{LeaseHandler, TTL_DENIED};
+use crate::api::etcd;
+use crate::gate::Gate;
 use crate::gate::call_context::CallContext;
 use crate::gate::methods::{KEEP_ALIVE_STREAM, RENEW};
 use crate::gate::refusal::auth_error;
@@ -24,68 +25,71 @@ use crate::tasks::lease_expiry::RENEWALS_MAX;
 
 type Batch = Vec<LeaseKeepAliveResponse>;
 
-/// Starts a keep-alive stream. Its responses are in the order of the requests.
-///
-/// Errors: those of the gate.
-pub async fn serve(
-    services: Arc<Services>,
-    requests: Streaming<LeaseKeepAliveRequest>,
-    mut call: CallContext,
-) -> StreamReply<LeaseKeepAliveResponse> {
-    let mut authorization = services
-        .gate
-        .admit(
-            KEEP_ALIVE_STREAM.with(&LeaseKeepAliveRequest::default()),
-            &mut call,
-        )
-        .await?;
-    let (responses, receiver) = mpsc::channel(1);
-    // In a task: the connection does not poll the stream of a client that stops reading, and a lease cannot
-    // expire during its renewal.
-    tokio::spawn(isolate(async move {
-        let result = tokio::select! {
-            biased;
-            () = responses.closed() => return,
-            error = services.node.interrupted(call.requires_leader) => Err(error),
-            error = authorization.revoked() => Err(error),
-            result = renew_all(&services, requests, &call, &responses) => authorization.finish(result),
-        };
-        if let Err(error) = result {
-            let _ = responses.send(Err(etcd::convert(error))).await;
-        }
-    }));
-    let batches = ReceiverStream::new(receiver).map_ok(|batch| stream::iter(batch).map(Ok));
-    Ok(batches.try_flatten().boxed())
-}
-
-/// Renews leases until the end of `requests`. A batch has the requests that have arrived during the previous
-/// one.
-async fn renew_all(
-    services: &Services,
-    requests: Streaming<LeaseKeepAliveRequest>,
-    stream: &CallContext,
-    responses: &mpsc::Sender<Result<Batch, Status>>,
-) -> Result<(), CallError> {
-    let mut batches = requests
-        .map_ok(|request| request.id)
-        .try_ready_chunks(RENEWALS_MAX);
-    let buffers = stream.account.charge(Purpose::Buffer, 0);
-    while let Some(ids) = batches.try_next().await.map_err(|error| error.1)? {
-        // One batch is sent, one is queued, and one waits.
-        buffers.cover((3 * ids.len() * size_of::<LeaseKeepAliveResponse>()) as u64);
-        let call = stream.operation(Duration::ZERO, None);
-        let handler = |request, call| services.leases.renew(request, call);
-        let request = RenewRequest { ids: ids.clone() };
-        // Boxed, so that an idle stream stays small.
-        let renewed = Box::pin(services.gate.serve(&RENEW, request, call, handler));
-        let RenewResponse { header, ttls } = renewed.await?.0;
-        let response = |(id, ttl)| LeaseKeepAliveResponse { header, id, ttl };
-        let is_denied = ttls.contains(&TTL_DENIED);
-        let renewed = ids.into_iter().zip(ttls).filter(|(_, ttl)| *ttl != TTL_DENIED);
-        let _ = responses.send(Ok(renewed.map(response).collect())).await;
-        if is_denied {
-            return Err(auth_error(AuthError::PermissionDenied));
-        }
+impl LeaseHandler {
+    /// Starts a keep-alive stream. Its responses are in the order of the requests.
+    ///
+    /// Errors: those of the gate.
+    pub async fn keep_alive_stream(
+        self: Arc<Self>,
+        gate: Arc<Gate>,
+        requests: Streaming<LeaseKeepAliveRequest>,
+        mut call: CallContext,
+    ) -> StreamReply<LeaseKeepAliveResponse> {
+        let mut authorization = gate
+            .admit(
+                KEEP_ALIVE_STREAM.with(&LeaseKeepAliveRequest::default()),
+                &mut call,
+            )
+            .await?;
+        let (responses, receiver) = mpsc::channel(1);
+        // In a task: the connection does not poll the stream of a client that stops reading, and a lease cannot
+        // expire during its renewal.
+        tokio::spawn(isolate(async move {
+            let result = tokio::select! {
+                biased;
+                () = responses.closed() => return,
+                error = self.readiness.interrupted(call.requires_leader) => Err(error),
+                error = authorization.revoked() => Err(error),
+                result = self.renew_all(&gate, requests, &call, &responses) => authorization.finish(result),
+            };
+            if let Err(error) = result {
+                let _ = responses.send(Err(etcd::convert(error))).await;
+            }
+        }));
+        let batches = ReceiverStream::new(receiver).map_ok(|batch| stream::iter(batch).map(Ok));
+        Ok(batches.try_flatten().boxed())
     }
-    Ok(())
+
+    /// Renews leases until the end of `requests`. A batch has the requests that have arrived during the previous
+    /// one.
+    async fn renew_all(
+        &self,
+        gate: &Gate,
+        requests: Streaming<LeaseKeepAliveRequest>,
+        stream: &CallContext,
+        responses: &mpsc::Sender<Result<Batch, Status>>,
+    ) -> Result<(), CallError> {
+        let mut batches = requests
+            .map_ok(|request| request.id)
+            .try_ready_chunks(RENEWALS_MAX);
+        let buffers = stream.account.charge(Purpose::Buffer, 0);
+        while let Some(ids) = batches.try_next().await.map_err(|error| error.1)? {
+            // One batch is sent, one is queued, and one waits.
+            buffers.cover((3 * ids.len() * size_of::<LeaseKeepAliveResponse>()) as u64);
+            let call = stream.operation(Duration::ZERO, None);
+            let handler = |request, call| self.renew(request, call);
+            let request = RenewRequest { ids: ids.clone() };
+            // Boxed, so that an idle stream stays small.
+            let renewed = Box::pin(gate.serve(&RENEW, request, call, handler));
+            let RenewResponse { header, ttls } = renewed.await?.0;
+            let response = |(id, ttl)| LeaseKeepAliveResponse { header, id, ttl };
+            let is_denied = ttls.contains(&TTL_DENIED);
+            let renewed = ids.into_iter().zip(ttls).filter(|(_, ttl)| *ttl != TTL_DENIED);
+            let _ = responses.send(Ok(renewed.map(response).collect())).await;
+            if is_denied {
+                return Err(auth_error(AuthError::PermissionDenied));
+            }
+        }
+        Ok(())
+    }
 }

@@ -1,6 +1,6 @@
 //! Serves the lease calls of both APIs on the leader.
 
-pub mod keep_alive;
+mod keep_alive;
 mod quota;
 
 use std::sync::Arc;
@@ -24,11 +24,12 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout_at;
 
 use super::keyed_mutex::KeyedMutex;
-use super::kv::KvHandler;
+use crate::api::proposer::Proposer;
+use crate::api::readers::Readers;
 use crate::gate::call_context::CallContext;
 use crate::gate::refusal::{auth_error, refusal_error};
-use crate::memory::{Accountant, Admitted, Purpose, Reply};
-use crate::node_state::NodeState;
+use crate::memory::{Accountant, Admitted, Reply};
+use crate::node_state::{Readiness, Responder};
 use crate::tasks::lease_expiry::{Lessor, RENEWALS_MAX, TTL_MAX, TTL_MIN};
 use quota::LeaseQuota;
 
@@ -48,9 +49,11 @@ type MayAccess<'a> = dyn FnMut(Action, i64) -> Result<bool, IndexError> + 'a;
 
 /// Grants, renews and revokes leases.
 pub struct LeaseHandler {
-    node: Arc<NodeState>,
+    responder: Arc<Responder>,
+    readiness: Arc<Readiness>,
     store: Arc<Store>,
-    kv: Arc<KvHandler>,
+    proposer: Arc<Proposer>,
+    readers: Arc<Readers>,
     lessor: Arc<Lessor>,
     quota: LeaseQuota,
     /// Each user may use one of the threads.
@@ -72,12 +75,14 @@ fn is_allowed(
 }
 
 impl LeaseHandler {
-    /// Serves the leases of `kv`. `lessor` has their timers.
+    /// Serves the leases whose timers `lessor` has. They count as memory of `accountant`.
     pub fn new(
-        kv: Arc<KvHandler>,
-        lessor: Arc<Lessor>,
-        node: Arc<NodeState>,
+        responder: Arc<Responder>,
+        readiness: Arc<Readiness>,
         store: Arc<Store>,
+        proposer: Arc<Proposer>,
+        readers: Arc<Readers>,
+        lessor: Arc<Lessor>,
         accountant: &Accountant,
     ) -> Self {
         // Weak, because the accountant outlives the node.
@@ -91,10 +96,12 @@ impl LeaseHandler {
             quota: LeaseQuota::new(accountant.budget / LEASE_SHARE / LEASE_BYTES),
             renewing_users: KeyedMutex::default(),
             renewal_threads: Arc::new(Semaphore::new(RENEWAL_THREADS_MAX)),
-            kv,
-            lessor,
-            node,
+            responder,
+            readiness,
             store,
+            proposer,
+            readers,
+            lessor,
         }
     }
 
@@ -106,15 +113,15 @@ impl LeaseHandler {
     /// Waits until this leader has loaded all leases.
     async fn wait_loaded(&self, call: &CallContext) -> Result<(), CallError> {
         match timeout_at(call.deadline, self.lessor.wait_loaded()).await {
-            Ok(true) => self.node.check_not_importing(),
-            _ => Err(self.node.not_leader()),
+            Ok(true) => self.readiness.check_not_importing(),
+            _ => Err(self.responder.not_leader()),
         }
     }
 
     /// Returns for each lease whether the caller may renew it. Uses no reader thread, because the leases
     /// would expire behind long reads.
     async fn may_renew(&self, ids: Vec<i64>, call: &CallContext) -> Result<Vec<bool>, CallError> {
-        let (node, store, caller) = (&self.node, self.store.clone(), call.caller);
+        let (store, caller) = (self.store.clone(), call.caller);
         if store.auth().is_root(caller) {
             return Ok(vec![true; ids.len()]);
         }
@@ -123,9 +130,8 @@ impl LeaseHandler {
             let own = self.renewing_users.lock(caller.user_id).await;
             (own, self.renewal_threads.clone().acquire_owned().await)
         };
-        let slots = timeout_at(call.deadline, slots).await;
-        let timed_out = |_| errors::timed_out(&node.name, "the permission check of keep-alives");
-        let slots = slots.map_err(timed_out)?;
+        let what = "the permission check of keep-alives";
+        let slots = call.wait_for(what, slots).await?;
         let caller_waits = Arc::new(());
         let waiting = Arc::downgrade(&caller_waits);
         let checking = self.store.executor().spawn_blocking(move || {
@@ -141,9 +147,9 @@ impl LeaseHandler {
             };
             ids.into_iter().map(check).collect::<Result<_, IndexError>>()
         });
-        let checked = timeout_at(call.deadline, checking).await.map_err(timed_out)?;
-        let checked = checked.map_err(|_| errors::stopping(&node.name))?;
-        checked.map_err(|error| node.store_error(&error.into()))
+        let checked = call.wait_for(what, checking).await?;
+        let checked = checked.map_err(|_| errors::stopping(&self.responder.name))?;
+        checked.map_err(|error| self.responder.store_error(&error.into()))
     }
 
     /// Reads the leases on the leader. The permissions are checked in the same view.
@@ -152,7 +158,6 @@ impl LeaseHandler {
         call: &CallContext,
         read: impl FnOnce(&dyn IndexView, &mut MayAccess<'_>) -> Result<T, IndexError> + Send + 'static,
     ) -> Result<T, CallError> {
-        let node = &self.node;
         self.wait_loaded(call).await?;
         let (store, caller) = (self.store.clone(), call.caller);
         let read = move |is_canceled: &dyn Fn() -> bool| {
@@ -165,14 +170,18 @@ impl LeaseHandler {
                 is_allowed(&store, caller, Need::Lease(action, id), &mut rows)
             })
         };
-        self.kv
-            .on_cancelable_reader(call, read)
+        self.readers
+            .run_cancelable(call, read)
             .await?
-            .map_err(|error: IndexError| node.store_error(&error.into()))
+            .map_err(|error: IndexError| self.responder.store_error(&error.into()))
     }
 
     /// Grants a lease. Chooses an id if the request has none.
-    pub async fn grant(&self, request: LeaseGrantRequest, call: CallContext) -> Reply<LeaseGrantResponse> {
+    pub async fn grant(
+        &self,
+        request: LeaseGrantRequest,
+        call: CallContext,
+    ) -> Result<LeaseGrantResponse, CallError> {
         if request.ttl > TTL_MAX {
             let text = format!("is {} s, limit {TTL_MAX} s", request.ttl);
             return Err(errors::invalid_request("TTL", &text));
@@ -202,17 +211,17 @@ impl LeaseHandler {
                 lessor.granted(id, ttl, result.log_index, owner);
                 drop(pending);
             };
-            let revision = match self.kv.write_then(grant, call.clone(), done).await? {
+            let revision = match self.proposer.write_then(grant, call.clone(), done).await? {
                 Ok(result) => result.revision,
                 Err(Refusal::LeaseExists) if !is_chosen => continue,
                 Err(refusal) => return Err(refusal_error(refusal)),
             };
-            return Ok(Admitted::from(LeaseGrantResponse {
-                header: Some(self.node.etcd_header(revision)),
+            return Ok(LeaseGrantResponse {
+                header: Some(self.responder.etcd_header(revision)),
                 id,
                 ttl,
                 error: String::new(),
-            }));
+            });
         }
     }
 
@@ -221,9 +230,9 @@ impl LeaseHandler {
         &self,
         request: LeaseRevokeRequest,
         mut call: CallContext,
-    ) -> Reply<LeaseRevokeResponse> {
+    ) -> Result<LeaseRevokeResponse, CallError> {
         if !self.store.auth().is_root(call.caller) {
-            self.kv.admit_range_write(1, &mut call).await?;
+            self.proposer.admit_range_write(1, &mut call).await?;
         }
         let id = request.id;
         let revoke = command::request_of(
@@ -233,13 +242,13 @@ impl LeaseHandler {
         let lessor = self.lessor.clone();
         let done = move |result: &CommandResult| lessor.revoked(id, result.log_index);
         let result = self
-            .kv
+            .proposer
             .write_then(revoke, call, done)
             .await?
             .map_err(refusal_error)?;
-        Ok(Admitted::from(LeaseRevokeResponse {
-            header: Some(self.node.etcd_header(result.revision)),
-        }))
+        Ok(LeaseRevokeResponse {
+            header: Some(self.responder.etcd_header(result.revision)),
+        })
     }
 
     /// Gives a lease its whole TTL again.
@@ -247,29 +256,28 @@ impl LeaseHandler {
         &self,
         request: LeaseKeepAliveRequest,
         call: CallContext,
-    ) -> Reply<LeaseKeepAliveResponse> {
+    ) -> Result<LeaseKeepAliveResponse, CallError> {
         let ids = vec![request.id];
-        let RenewResponse { header, ttls } = self.renew(RenewRequest { ids }, call).await?.0;
+        let RenewResponse { header, ttls } = self.renew(RenewRequest { ids }, call).await?;
         if ttls[0] == TTL_DENIED {
             return Err(auth_error(AuthError::PermissionDenied));
         }
-        Ok(Admitted::from(LeaseKeepAliveResponse {
+        Ok(LeaseKeepAliveResponse {
             header,
             id: request.id,
             ttl: ttls[0],
-        }))
+        })
     }
 
     /// Gives several leases their whole TTL again.
-    pub async fn renew(&self, request: RenewRequest, call: CallContext) -> Reply<RenewResponse> {
+    pub async fn renew(&self, request: RenewRequest, call: CallContext) -> Result<RenewResponse, CallError> {
         if request.ids.len() > RENEWALS_MAX {
             let text = format!("has {} leases, limit {RENEWALS_MAX}", request.ids.len());
             return Err(errors::invalid_request("ids", &text));
         }
-        let node = &self.node;
-        node.check_not_importing()?;
+        self.readiness.check_not_importing()?;
         // Before the renewal: if a lease ends later, its deletes have a higher revision.
-        let header = Some(node.local_etcd_header());
+        let header = Some(self.responder.local_etcd_header());
         let is_allowed = self.may_renew(request.ids.clone(), &call).await?;
         // No lease has the id 0.
         let allowed_or = |numbers: &[i64], other| {
@@ -278,12 +286,15 @@ impl LeaseHandler {
         };
         let ids = allowed_or(&request.ids, 0);
         let ttls = allowed_or(
-            &node.as_leader(call.deadline, self.lessor.renew(&ids)).await?,
+            &self
+                .readiness
+                .as_leader(call.deadline, self.lessor.renew(&ids))
+                .await?,
             TTL_DENIED,
         );
         // A new leader may have applied the start of an import only now.
-        node.check_not_importing()?;
-        Ok(RenewResponse { header, ttls }.into())
+        self.readiness.check_not_importing()?;
+        Ok(RenewResponse { header, ttls })
     }
 
     /// Returns the remaining time of a lease, and its keys if they are requested.
@@ -293,16 +304,12 @@ impl LeaseHandler {
         call: CallContext,
     ) -> Reply<LeaseTimeToLiveResponse> {
         let id = request.id;
-        self.node.confirm_leader(call.deadline).await?;
+        self.readiness.confirm_leader(call.deadline).await?;
         let mut lease = self.view(&call, move |view, _| view.lease(id)).await?;
         let (mut keys, mut permit) = (Vec::new(), None);
         if let Some(found) = lease.filter(|lease| request.keys && lease.keys > 0) {
             let bytes = found.key_bytes + found.keys * ITEM_BYTES;
-            permit = Some(
-                call.account
-                    .acquire(Purpose::Response, bytes, call.deadline)
-                    .await?,
-            );
+            permit = Some(call.reserve(bytes).await?);
             let read = self.view(&call, move |view, may| {
                 may(Action::Read, id)?
                     .then(|| Ok((view.lease(id)?, view.lease_keys(id)?)))
@@ -314,7 +321,7 @@ impl LeaseHandler {
         }
         let remaining = self.lessor.remaining(id).unwrap_or(Duration::ZERO);
         let response = LeaseTimeToLiveResponse {
-            header: Some(self.node.local_etcd_header()),
+            header: Some(self.responder.local_etcd_header()),
             id,
             ttl: lease.map_or(-1, |_| remaining.as_secs().cast_signed()),
             granted_ttl: lease.map_or(0, |lease| lease.ttl),
@@ -325,12 +332,9 @@ impl LeaseHandler {
 
     /// Returns the ids of the leases that the caller has requested, or whose keys it may read.
     pub async fn list(&self, _: LeaseLeasesRequest, call: CallContext) -> Reply<LeaseLeasesResponse> {
-        self.node.confirm_leader(call.deadline).await?;
+        self.readiness.confirm_leader(call.deadline).await?;
         let bytes = self.lessor.lease_count() as u64 * ITEM_BYTES;
-        let permit = call
-            .account
-            .acquire(Purpose::Response, bytes, call.deadline)
-            .await?;
+        let permit = call.reserve(bytes).await?;
         let lessor = self.lessor.clone();
         let (is_root, user_id) = (self.store.auth().is_root(call.caller), call.caller.user_id);
         let read = move |view: &dyn IndexView, may: &mut MayAccess<'_>| {
@@ -346,7 +350,7 @@ impl LeaseHandler {
         };
         let response = LeaseLeasesResponse {
             leases: self.view(&call, read).await?,
-            header: Some(self.node.local_etcd_header()),
+            header: Some(self.responder.local_etcd_header()),
         };
         Ok(Admitted(response, Some(permit)))
     }

@@ -4,7 +4,7 @@ use nezha_api::v1::{ClientConnection, ClientsRequest, ClientsResponse};
 
 use super::MaintenanceHandler;
 use crate::gate::call_context::CallContext;
-use crate::memory::{Admitted, Count, Purpose, Reply};
+use crate::memory::{Admitted, Count, Reply};
 
 /// Memory of a connection in the response, in bytes.
 const CONNECTION_BYTES: u64 = 256;
@@ -14,10 +14,7 @@ impl MaintenanceHandler {
     pub async fn clients(&self, _: ClientsRequest, call: CallContext) -> Reply<ClientsResponse> {
         let clients = self.accountant.clients();
         let bytes = clients.len() as u64 * CONNECTION_BYTES;
-        let permit = call
-            .account
-            .acquire(Purpose::Response, bytes, call.deadline)
-            .await?;
+        let permit = call.reserve(bytes).await?;
         let connections = clients.iter().filter(|client| !client.id.is_member());
         let connections = connections.map(|client| ClientConnection {
             number: client.id.number,
@@ -32,8 +29,8 @@ impl MaintenanceHandler {
             watches: client.get(Count::Watches),
         });
         let response = ClientsResponse {
-            header: Some(self.node.local_header()),
-            name: self.node.name.to_string(),
+            header: Some(self.responder.local_header()),
+            name: self.responder.name.to_string(),
             uptime_ms: self.started.elapsed().as_millis() as u64,
             memory_bytes: self.accountant.refresh(),
             memory_bytes_max: self.accountant.budget,

@@ -13,36 +13,33 @@ use tokio::time::Instant;
 use crate::gate::call_context::CallContext;
 use crate::gate::key_ranges::scan_range;
 use crate::gate::refusal::refusal_error;
-use crate::node_state::NodeState;
+use crate::memory::Limit;
+use crate::node_state::{Readiness, Responder};
 
 /// Hashes key ranges of this node.
 #[derive(Clone)]
 pub struct Hasher {
-    store: Arc<Store>,
-    node: Arc<NodeState>,
+    pub(crate) responder: Arc<Responder>,
+    pub(crate) readiness: Arc<Readiness>,
+    pub(crate) store: Arc<Store>,
 }
 
 impl Hasher {
-    /// Creates the hasher of `node`.
-    pub fn new(node: Arc<NodeState>, store: Arc<Store>) -> Self {
-        Self { store, node }
-    }
-
     /// Hashes a key range of this node.
     ///
     /// Stops at the deadline or when the client disconnects, because the SuperVersion keeps obsolete files.
     /// Errors: OVERLOADED without memory for its thread; INVALID_STATE if the requested log index has
     /// passed; TIMED_OUT if it is not reached, or the range not read, in time; DATA_CORRUPT; STOPPING.
     pub async fn hash(&self, request: HashRequest, call: &CallContext) -> Result<HashResponse, CallError> {
-        let node = &self.node;
         let asked = request.applied_index;
         let hash_options = hash_options(request, call)?;
         if asked == 0 {
-            node.wait_known_revision(call.deadline).await?;
+            self.readiness.wait_known_revision(call.deadline).await?;
         }
-        let slot = tokio::time::timeout_at(call.deadline, call.account.hashes.clone().acquire_owned()).await;
-        let slot =
-            slot.map_err(|_| errors::timed_out(&node.name, "the earlier hashes of this connection"))?;
+        let slot = call.account.limits.acquire(Limit::Hashes, 1);
+        let slot = call
+            .wait_for("the earlier hashes of this connection", slot)
+            .await?;
         let thread = call.account.acquire_thread(call.deadline).await?;
         let (sender, hashed) = oneshot::channel();
         let (store, deadline) = (self.store.clone(), call.deadline);
@@ -56,19 +53,20 @@ impl Hasher {
         });
         let result = hashed
             .await
-            .map_err(|_| errors::internal(&node.name, "the thread of the hash failed", false))?;
+            .map_err(|_| errors::internal(&self.responder.name, "the thread of the hash failed", false))?;
         let hashed = result.map_err(|error| match error {
             HashError::AlreadyApplied { applied } => {
                 let what =
                     format!("log index {asked} has passed, {applied} is applied; request a future index");
-                errors::invalid_state(&node.name, &what, None)
+                errors::invalid_state(&self.responder.name, &what, None)
             }
-            HashError::NotApplied { applied } => {
-                errors::timed_out(&node.name, &format!("log index {asked}; {applied} is applied"))
-            }
+            HashError::NotApplied { applied } => errors::timed_out(
+                &self.responder.name,
+                &format!("log index {asked}; {applied} is applied"),
+            ),
             HashError::Refused(refusal) => refusal_error(refusal),
-            HashError::Canceled => errors::timed_out(&node.name, "the rest of the range"),
-            HashError::Store(error) => node.local_store_error(&error),
+            HashError::Canceled => errors::timed_out(&self.responder.name, "the rest of the range"),
+            HashError::Store(error) => self.responder.local_store_error(&error),
         })?;
         let agreement = match self.store.marks().difference() {
             Some(found) if found.is_minority => Agreement::Minority,
@@ -77,8 +75,8 @@ impl Hasher {
         };
         Ok(HashResponse {
             agreement: agreement.into(),
-            header: Some(node.header(hashed.revision)),
-            name: node.name.clone(),
+            header: Some(self.responder.header(hashed.revision)),
+            name: self.responder.name.clone(),
             applied_index: hashed.applied_index,
             hash: hashed.digest.to_vec().into(),
             keys: hashed.keys,

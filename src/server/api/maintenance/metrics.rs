@@ -169,7 +169,7 @@ impl MaintenanceHandler {
         to.gauge(
             "nezha_ready",
             "Whether this member has replayed its log.",
-            self.node.is_ready(),
+            self.readiness.is_ready(),
         );
     }
 

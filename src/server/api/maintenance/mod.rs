@@ -11,7 +11,7 @@ mod warnings;
 use std::sync::Arc;
 use std::time::{Duration, Instant as StdInstant};
 
-use nezha_api::errors;
+use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::{AlarmMember, AlarmType};
 use nezha_api::peer::CheckLeaderRequest;
 use nezha_api::v1::{
@@ -24,15 +24,15 @@ use nezha_store::{KEY_BYTES_MAX, Store};
 use tokio::sync::SetOnce;
 use tokio::time::Instant;
 
-use crate::api::kv::KvHandler;
+use crate::api::proposer::Proposer;
+use crate::api::readers::Readers;
 use crate::gate::Gate;
 use crate::gate::call_context::CallContext;
 use crate::gate::methods::CHECK_LEADER;
 use crate::logging;
-use crate::memory::{Account, Accountant, Admitted, Reply};
-use crate::node_state::NodeState;
+use crate::memory::{Account, Accountant, Admitted};
+use crate::node_state::{Readiness, Responder};
 use crate::platform::Mutex;
-use crate::tasks::Tasks;
 use crate::tasks::certificate_expiry::Certificates;
 use crate::tasks::compactor::Compactor;
 use crate::tasks::gc::GcWorker;
@@ -50,52 +50,28 @@ const SLOW_COMMIT: Duration = Duration::from_secs(5);
 /// Implements `MaintenanceService`.
 #[derive(Clone)]
 pub struct MaintenanceHandler {
-    store: Arc<Store>,
-    raft: RaftHandle,
-    node: Arc<NodeState>,
-    kv: Arc<KvHandler>,
-    gc: Arc<GcWorker>,
-    scrubber: Arc<Scrubber>,
-    compactor: Arc<Compactor>,
-    certificates: Arc<Certificates>,
-    gate: Arc<Gate>,
-    accountant: Arc<Accountant>,
+    pub(super) responder: Arc<Responder>,
+    pub(super) readiness: Arc<Readiness>,
+    pub(super) store: Arc<Store>,
+    pub(super) raft: RaftHandle,
+    pub(super) proposer: Arc<Proposer>,
+    pub(super) readers: Arc<Readers>,
+    pub(super) gate: Arc<Gate>,
+    pub(super) gc: Arc<GcWorker>,
+    pub(super) scrubber: Arc<Scrubber>,
+    pub(super) compactor: Arc<Compactor>,
+    pub(super) certificates: Arc<Certificates>,
+    pub(super) accountant: Arc<Accountant>,
     pub hasher: Hasher,
     /// Receives the result of the health check that is running.
-    running_check: Arc<Mutex<Option<Arc<SetOnce<StatusResponse>>>>>,
+    pub(super) running_check: Arc<Mutex<Option<Arc<SetOnce<StatusResponse>>>>>,
     /// Version of the program.
-    version: Arc<str>,
-    started: StdInstant,
+    pub(super) version: Arc<str>,
+    pub(super) value_bytes_max: u64,
+    pub(super) started: StdInstant,
 }
 
 impl MaintenanceHandler {
-    /// Creates the service for the node of `kv`. The uptime starts now.
-    pub fn new(
-        version: &str,
-        kv: Arc<KvHandler>,
-        tasks: &Tasks,
-        hasher: Hasher,
-        gate: Arc<Gate>,
-        accountant: Arc<Accountant>,
-    ) -> Self {
-        Self {
-            store: kv.node.store.clone(),
-            raft: kv.node.raft.clone(),
-            accountant,
-            node: kv.node.clone(),
-            kv,
-            gc: tasks.gc.clone(),
-            scrubber: tasks.scrubber.clone(),
-            compactor: tasks.compactor.clone(),
-            certificates: tasks.certificates.clone(),
-            hasher,
-            running_check: Arc::default(),
-            gate,
-            version: version.into(),
-            started: StdInstant::now(),
-        }
-    }
-
     /// Checks whether this member serves requests. Takes at most two seconds.
     pub async fn checks(&self) -> Vec<HealthCheck> {
         let service = self.shared_check().wait().await.clone();
@@ -134,13 +110,13 @@ impl MaintenanceHandler {
 
     /// Checks this member without the others. Does not wait.
     pub fn local_checks(&self) -> Vec<HealthCheck> {
-        let replay = if self.node.is_ready() {
+        let replay = if self.readiness.is_ready() {
             ""
         } else {
             "still replaying the Raft log"
         };
-        let corruption = self.node.corruption().unwrap_or_default();
-        let write_error = self.kv.write_error();
+        let corruption = self.readiness.corruption().unwrap_or_default();
+        let write_error = self.proposer.write_error();
         let write_error = write_error.map_or_else(String::new, |status| status.message);
         vec![
             HealthCheck::new("serializable_read", Affects::Reads, replay.to_owned()),
@@ -154,11 +130,11 @@ impl MaintenanceHandler {
         let marks = self.store.marks();
         let is_corrupt = marks.is_corrupt() || marks.difference().is_some();
         for (alarm, is_active) in [
-            (AlarmType::Nospace, self.kv.lacks_space()),
+            (AlarmType::Nospace, self.proposer.lacks_space()),
             (AlarmType::Corrupt, is_corrupt),
         ] {
             let alarm = AlarmMember {
-                member_id: self.node.node_id,
+                member_id: self.responder.node_id,
                 alarm: alarm.into(),
             };
             if is_active && !alarms.contains(&alarm) {
@@ -170,12 +146,12 @@ impl MaintenanceHandler {
     /// Whether the alarm CORRUPT is active, and space is not short.
     pub fn has_only_corrupt_alarm(&self) -> bool {
         let alarms = self.store.alarms();
-        alarms.has(AlarmType::Corrupt) && !alarms.has(AlarmType::Nospace) && !self.kv.lacks_space()
+        alarms.has(AlarmType::Corrupt) && !alarms.has(AlarmType::Nospace) && !self.proposer.lacks_space()
     }
 
     /// Whether this member is a read replica.
     pub fn is_read_replica(&self) -> bool {
-        self.raft.metrics().is_read_replica(self.node.node_id)
+        self.raft.metrics().is_read_replica(self.responder.node_id)
     }
 
     /// Whether this member is a learner.
@@ -198,7 +174,7 @@ impl MaintenanceHandler {
                 let mut call = CallContext::internal(Duration::ZERO);
                 call.deadline = deadline;
                 if status.read_error.is_empty()
-                    && let Err(error) = self.node.wait_readable(false, &call).await
+                    && let Err(error) = self.readiness.wait_readable(false, &call).await
                 {
                     status.read_error = error.message;
                 }
@@ -214,17 +190,21 @@ impl MaintenanceHandler {
     }
 
     /// The part of [`MaintenanceHandler::check_service`] that runs on the leader.
-    pub async fn check_leader(&self, _: CheckLeaderRequest, _: CallContext) -> Reply<StatusResponse> {
-        let confirmed = self.node.confirm_leader(Instant::now() + CONFIRM_WAIT).await;
-        let write_error = self.kv.write_error();
-        Ok(Admitted::from(StatusResponse {
+    pub async fn check_leader(
+        &self,
+        _: CheckLeaderRequest,
+        _: CallContext,
+    ) -> Result<StatusResponse, CallError> {
+        let confirmed = self.readiness.confirm_leader(Instant::now() + CONFIRM_WAIT).await;
+        let write_error = self.proposer.write_error();
+        Ok(StatusResponse {
             read_error: confirmed.err().map_or_else(String::new, |_| {
                 "no majority confirms that this member is the leader".to_owned()
             }),
             write_error: write_error.map_or_else(String::new, |status| status.message),
             slow_commit: self.slow_commit(),
             ..StatusResponse::default()
-        }))
+        })
     }
 
     /// Returns the oldest entry that waits too long for its commit, as text; empty if there is none.
@@ -280,11 +260,14 @@ fn role(raft: &RaftStatus) -> Role {
 
 /// The calls of `MaintenanceService`, which `maintenance.proto` describes.
 impl MaintenanceHandler {
-    pub async fn status(&self, request: StatusRequest, call: CallContext) -> Reply<StatusResponse> {
-        let node = &self.node;
+    pub async fn status(
+        &self,
+        request: StatusRequest,
+        call: CallContext,
+    ) -> Result<StatusResponse, CallError> {
         // One limit for both waits, so that a lagging member still responds before its caller gives up.
         let deadline = call.deadline.min(Instant::now() + SERVICE_WAIT);
-        node.wait_known_revision(call.deadline).await?;
+        self.readiness.wait_known_revision(call.deadline).await?;
         let service = if request.check_service {
             self.check_service(deadline, call.account.clone()).await
         } else {
@@ -298,11 +281,11 @@ impl MaintenanceHandler {
         let (state, cache) = (index.state(), index.cache_stats());
         let store = self.store.clone();
         let sizes = self
-            .kv
-            .on_reader(&call, move || (store.disk_bytes(), store.disk_space()));
+            .readers
+            .run(&call, move || (store.disk_bytes(), store.disk_space()));
         let unmeasured = |e: &dyn std::fmt::Display| {
             errors::internal(
-                &node.name,
+                &self.responder.name,
                 &format!("measuring the disk usage failed: {e}"),
                 false,
             )
@@ -311,7 +294,10 @@ impl MaintenanceHandler {
         let disk_bytes = used.map_err(|e| unmeasured(&e))?;
         let disk = free.map_err(|e| unmeasured(&e))?;
         let unreachable = self.raft.unreachable_members();
-        let unreachable_names = unreachable.iter().map(|(node, _)| node.name.clone()).collect();
+        let unreachable_names = unreachable
+            .iter()
+            .map(|(member, _)| member.name.clone())
+            .collect();
         let unreachable = unreachable.into_iter();
         let unreachable = unreachable.map(|(member, failure)| {
             let (name, addr, seconds) = (member.name, member.peer_addr, failure.since.elapsed().as_secs());
@@ -321,12 +307,12 @@ impl MaintenanceHandler {
                 failure.cause
             )
         });
-        Ok(Admitted::from(StatusResponse {
-            header: Some(node.local_header()),
-            name: node.name.clone(),
+        Ok(StatusResponse {
+            header: Some(self.responder.local_header()),
+            name: self.responder.name.clone(),
             version: self.version.to_string(),
             role: role(&metrics) as i32,
-            ready: node.is_ready(),
+            ready: self.readiness.is_ready(),
             last_log_index: metrics.last_log_index,
             committed_index: metrics.committed,
             applied_index: metrics.applied,
@@ -342,7 +328,7 @@ impl MaintenanceHandler {
             // In this order: a scrub that has ended has set its marks.
             scrub: Some(self.scrubber.status()),
             corrupt_files: self.corrupt_files(&call),
-            value_bytes_max: self.kv.value_bytes_max(),
+            value_bytes_max: self.value_bytes_max,
             key_bytes_max: KEY_BYTES_MAX,
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
             clock_ms: self.store.executor().clock_ms(),
@@ -364,81 +350,93 @@ impl MaintenanceHandler {
             unreachable_names,
             disk_low: self.disk_low(),
             warnings: self.warnings(&disk).await,
-        }))
+        })
     }
 
-    pub async fn log_level(&self, request: LogLevelRequest, _: CallContext) -> Reply<LogLevelResponse> {
+    pub async fn log_level(
+        &self,
+        request: LogLevelRequest,
+        _: CallContext,
+    ) -> Result<LogLevelResponse, CallError> {
         let level = request.level;
         if !level.is_empty() {
             logging::set_level(&level).map_err(|error| errors::invalid_request("level", &error))?;
             tracing::info!(level, "log level changed");
         }
-        Ok(Admitted::from(LogLevelResponse {
-            header: Some(self.node.local_header()),
+        Ok(LogLevelResponse {
+            header: Some(self.responder.local_header()),
             level: logging::level(),
-        }))
+        })
     }
 
-    pub async fn gc_status(&self, _: GcStatusRequest, call: CallContext) -> Reply<GcStatusResponse> {
+    pub async fn gc_status(
+        &self,
+        _: GcStatusRequest,
+        call: CallContext,
+    ) -> Result<GcStatusResponse, CallError> {
         let gc = self.gc.clone();
-        let status = self.kv.on_reader(&call, move || gc.status()).await?;
-        Ok(Admitted::from(GcStatusResponse {
-            header: Some(self.node.local_header()),
-            name: self.node.name.clone(),
-            ..status.map_err(|error| self.node.local_store_error(&error))?
-        }))
+        let status = self.readers.run(&call, move || gc.status()).await?;
+        Ok(GcStatusResponse {
+            header: Some(self.responder.local_header()),
+            name: self.responder.name.clone(),
+            ..status.map_err(|error| self.responder.local_store_error(&error))?
+        })
     }
 
-    pub async fn gc_run(&self, _: GcRunRequest, _: CallContext) -> Reply<GcRunResponse> {
-        self.node.check_local_read()?;
+    pub async fn gc_run(&self, _: GcRunRequest, _: CallContext) -> Result<GcRunResponse, CallError> {
+        self.readiness.check_local_read()?;
         self.gc.run_now();
         tracing::info!("gc requested");
-        let header = Some(self.node.local_header());
-        Ok(Admitted::from(GcRunResponse { header }))
+        let header = Some(self.responder.local_header());
+        Ok(GcRunResponse { header })
     }
 
-    pub async fn gc_pause(&self, _: GcPauseRequest, _: CallContext) -> Reply<GcPauseResponse> {
+    pub async fn gc_pause(&self, _: GcPauseRequest, _: CallContext) -> Result<GcPauseResponse, CallError> {
         self.gc.pause();
         tracing::info!("gc paused on request");
-        let header = Some(self.node.local_header());
-        Ok(Admitted::from(GcPauseResponse { header }))
+        let header = Some(self.responder.local_header());
+        Ok(GcPauseResponse { header })
     }
 
-    pub async fn gc_resume(&self, _: GcResumeRequest, _: CallContext) -> Reply<GcResumeResponse> {
+    pub async fn gc_resume(&self, _: GcResumeRequest, _: CallContext) -> Result<GcResumeResponse, CallError> {
         self.gc.resume();
         tracing::info!("gc resumed on request");
-        let header = Some(self.node.local_header());
-        Ok(Admitted::from(GcResumeResponse { header }))
+        let header = Some(self.responder.local_header());
+        Ok(GcResumeResponse { header })
     }
 
-    pub async fn hash(&self, request: HashRequest, call: CallContext) -> Reply<HashResponse> {
-        self.node.check_local_read()?;
-        Ok(Admitted::from(self.hasher.hash(request, &call).await?))
+    pub async fn hash(&self, request: HashRequest, call: CallContext) -> Result<HashResponse, CallError> {
+        self.readiness.check_local_read()?;
+        Ok(self.hasher.hash(request, &call).await?)
     }
 
-    pub async fn purge(&self, request: PurgeRequest, call: CallContext) -> Reply<PurgeResponse> {
-        let node = &self.node;
-        node.check_local_read()?;
+    pub async fn purge(&self, request: PurgeRequest, call: CallContext) -> Result<PurgeResponse, CallError> {
+        self.readiness.check_local_read()?;
         let raft = self.raft.clone();
         let upto = request.log_index;
         let purge = tokio::spawn(async move { raft.purge(upto).await });
         let Ok(joined) = tokio::time::timeout_at(call.deadline, purge).await else {
             return Err(errors::outcome_unknown(
-                &node.name,
+                &self.responder.name,
                 "the deadline expired during the purge",
             ));
         };
-        let purged = joined
-            .map_err(|e| errors::internal(&node.name, &format!("the task of the purge failed: {e}"), true))?;
+        let purged = joined.map_err(|e| {
+            errors::internal(
+                &self.responder.name,
+                &format!("the task of the purge failed: {e}"),
+                true,
+            )
+        })?;
         let purged_index = purged.map_err(|error| match error {
-            AdminError::Refused { reason, lag } => errors::invalid_state(&node.name, &reason, lag),
-            AdminError::NotLeader { .. } => node.not_leader(),
-            AdminError::Unknown { reason } => errors::outcome_unknown(&node.name, &reason),
+            AdminError::Refused { reason, lag } => errors::invalid_state(&self.responder.name, &reason, lag),
+            AdminError::NotLeader { .. } => self.responder.not_leader(),
+            AdminError::Unknown { reason } => errors::outcome_unknown(&self.responder.name, &reason),
         })?;
         tracing::info!(purged_index, "log purged on request");
-        Ok(Admitted::from(PurgeResponse {
-            header: Some(node.local_header()),
+        Ok(PurgeResponse {
+            header: Some(self.responder.local_header()),
             purged_index,
-        }))
+        })
     }
 }

@@ -1,17 +1,17 @@
 //! Starts scrubs, and describes corrupt files.
 
+use nezha_api::errors::CallError;
 use nezha_api::v1::{CorruptFile, ScrubRequest, ScrubResponse};
 
 use super::MaintenanceHandler;
 use crate::gate::call_context::CallContext;
-use crate::memory::{Admitted, Reply};
 
 impl MaintenanceHandler {
-    pub async fn scrub(&self, _: ScrubRequest, _: CallContext) -> Reply<ScrubResponse> {
-        Ok(Admitted::from(ScrubResponse {
-            header: Some(self.node.local_header()),
+    pub async fn scrub(&self, _: ScrubRequest, _: CallContext) -> Result<ScrubResponse, CallError> {
+        Ok(ScrubResponse {
+            header: Some(self.responder.local_header()),
             number: self.scrubber.request(),
-        }))
+        })
     }
 
     pub(super) fn corrupt_files(&self, call: &CallContext) -> Vec<CorruptFile> {

@@ -68,10 +68,10 @@ async fn serve(
         if is_stale {
             // The waits of several batches for a revision must not add up.
             spawn_isolated(async move {
-                read(&kv, &responses, gets, kv.node.read_point(true, &call).await).await
+                read(&kv, &responses, gets, kv.readiness.read_point(true, &call).await).await
             });
         } else {
-            let revision = kv.node.read_point(false, &call).await;
+            let revision = kv.readiness.read_point(false, &call).await;
             // In a separate task, so that the next batch can already request its read index.
             spawn_isolated(async move { read(&kv, &responses, gets, revision).await });
         }
@@ -93,7 +93,7 @@ async fn read(
         }
     };
     let confirmed = Instant::now();
-    let super_version = kv.super_version();
+    let super_version = kv.store.super_version();
     let mut bytes = 0;
     for get in gets {
         if bytes >= YIELD_BYTES {
@@ -112,7 +112,7 @@ async fn read(
         ) {
             Ok(TryRead::Done(admitted)) => {
                 bytes += admitted.response.value.len();
-                kv.node.log_slow_read(get.call.arrived, confirmed);
+                kv.responder.log_slow_read(get.call.arrived, confirmed);
                 responses.send(get_response(get.slot, Ok(admitted)));
             }
             Err(error) => responses.send(get_response(get.slot, Err(error))),
@@ -122,7 +122,7 @@ async fn read(
                 responses.spawn(&account, async move {
                     let read = kv.read_blocked(found, get.request, revision, UNCOUNTED_BYTES_MAX, &get.call);
                     let read = read.await;
-                    kv.node.log_slow_read(get.call.arrived, confirmed);
+                    kv.responder.log_slow_read(get.call.arrived, confirmed);
                     get_response(get.slot, read)
                 });
             }

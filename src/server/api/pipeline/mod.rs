@@ -28,14 +28,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::Streaming;
 use tonic::body::Body;
 
-use super::Services;
 use super::kv::{delete_response, put_response, validate};
-use crate::gate::Route;
+use crate::api::kv::KvHandler;
 use crate::gate::any_method::AnyRequest;
 use crate::gate::auth::Authorization;
 use crate::gate::call_context::CallContext;
 use crate::gate::methods::{DELETE, GET, PIPELINE, PUT};
 use crate::gate::refusal::refusal_error;
+use crate::gate::{Gate, Route};
 use crate::memory::admission::PermitSlot;
 use crate::memory::response_writer::grpc_body;
 use crate::memory::{Admitted, Count, Permit, Purpose, Reply};
@@ -52,17 +52,19 @@ const OPERATION_BYTES: u64 = 256;
 
 /// Serves a pipeline, and returns the body of its response. `permits` receives the permit of each request.
 pub fn serve(
-    services: Arc<Services>,
+    gate: Arc<Gate>,
+    kv: Arc<KvHandler>,
     requests: Streaming<PipelineRequest>,
     call: CallContext,
     permits: PermitSlot,
 ) -> Result<Body, CallError> {
-    services.gate.route(PIPELINE.with(&()), &call)?;
+    gate.route(PIPELINE.with(&()), &call)?;
     let (responses, stream) =
-        responses::channel(services.kv.clone(), call.account.charge(Purpose::Buffer, 0));
+        responses::channel(kv.responder.clone(), call.account.charge(Purpose::Buffer, 0));
     let reader = Reader {
-        gets: Gets::spawn(&services.kv, &responses),
-        services,
+        gets: Gets::spawn(&kv, &responses),
+        gate,
+        kv,
         operations: call.account.charge(Purpose::Buffer, 0),
         call,
         permits,
@@ -75,7 +77,8 @@ pub fn serve(
 
 /// Receives and starts the operations of one stream.
 struct Reader {
-    services: Arc<Services>,
+    gate: Arc<Gate>,
+    kv: Arc<KvHandler>,
     /// Metadata of the stream.
     call: CallContext,
     permits: PermitSlot,
@@ -106,7 +109,7 @@ impl Reader {
     async fn receive(&self, mut requests: Streaming<PipelineRequest>) -> Result<(), CallError> {
         // The call is copied, so that each operation verifies the token again. Without a valid user, the
         // stream stays open and each operation receives the error.
-        let authorizer = &self.services.gate.authorizer;
+        let authorizer = &self.gate.authorizer;
         let mut authorization = authorizer.try_authorize(PIPELINE.with(&()), &mut self.call.clone());
         // Polled only after it has woken this task, and not for each operation.
         let mut revoked = FuturesUnordered::from_iter(authorization.as_mut().map(Authorization::revoked));
@@ -137,7 +140,7 @@ impl Reader {
             None => ("", None),
         };
         // Other operations pass the gate again in their task, which can wait for a leader.
-        let (kv, is_local) = (&self.services.kv, authorization.is_some());
+        let (kv, is_local) = (&self.kv, authorization.is_some());
         let slot = OperationSlot {
             id: request.id,
             call: CallMetrics::start(path, call.arrived),
@@ -160,9 +163,9 @@ impl Reader {
                 Err(error) => self.responses.send(QueuedResponse::new(slot, Err(error))),
             },
             operation => {
-                let services = self.services.clone();
+                let (gate, kv) = (self.gate.clone(), self.kv.clone());
                 self.responses.spawn(&self.call.account, async move {
-                    QueuedResponse::new(slot, serve_unary(&services, operation, call).await)
+                    QueuedResponse::new(slot, serve_unary(&gate, &kv, operation, call).await)
                 });
             }
         }
@@ -174,7 +177,7 @@ impl Reader {
         request: AnyRequest<'_>,
         call: &mut CallContext,
     ) -> (&'static str, Option<Authorization>) {
-        let gate = &self.services.gate;
+        let gate = &self.gate;
         let is_local = matches!(gate.route(request, call), Ok(Route::Local));
         let authorization = is_local.then(|| gate.authorizer.try_authorize(request, call));
         (request.method.row().paths[0], authorization.flatten())
@@ -188,15 +191,15 @@ impl Reader {
         call: CallContext,
         slot: OperationSlot,
     ) {
-        let (kv, responses) = (self.services.kv.clone(), self.responses.clone());
+        let (proposer, responses) = (self.kv.proposer.clone(), self.responses.clone());
         let command = match command {
             Ok(command) => command,
             Err(error) => return responses.send(QueuedResponse::new(slot, Err(error))),
         };
-        let has_space = kv.has_space(&command);
-        let proposing = kv.propose(command, call, move |result| {
+        let has_space = proposer.has_space(&command);
+        let proposing = proposer.propose(command, call, move |result| {
             let result = result.and_then(|result| result.map_err(refusal_error));
-            let reply = result.map(|result| (result.revision, outcome(&result)).into());
+            let reply = result.map(|result| Admitted((result.revision, outcome(&result)), None));
             responses.send(QueuedResponse::new(slot, reply));
         });
         if has_space {
@@ -210,11 +213,11 @@ impl Reader {
 /// Serves an operation like a unary call, on this member or on the leader. Replaces the header of the
 /// response by its revision.
 async fn serve_unary(
-    services: &Services,
+    gate: &Gate,
+    kv: &KvHandler,
     operation: Option<Operation>,
     call: CallContext,
 ) -> Reply<(u64, Outcome)> {
-    let (kv, gate) = (&services.kv, &services.gate);
     let revision = |header: Option<ResponseHeader>| header.map_or(0, |header| header.revision);
     Ok(match operation {
         Some(Operation::Put(put)) => {

@@ -10,10 +10,10 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::Stream;
 use tonic::{Code, Status};
 
-use crate::api::kv::KvHandler;
 use crate::gate::auth::Authorization;
 use crate::memory::{Account, Admitted, Permit, Purpose, Reply};
 use crate::metrics::calls::CallMetrics;
+use crate::node_state::Responder;
 use crate::platform::spawn_isolated;
 
 /// Maximum value size on a pipeline: larger values would delay the operations after them.
@@ -68,7 +68,7 @@ impl QueuedResponse {
                 message: status.message().to_owned(),
                 details: status.details().to_vec().into(),
             };
-            (0, pipeline_response::Result::Error(error)).into()
+            Admitted((0, pipeline_response::Result::Error(error)), None)
         });
         Self {
             id: slot.id,
@@ -126,10 +126,10 @@ impl ResponseSender {
 }
 
 /// Creates the sender and the stream. `buffers` counts the memory that the stream keeps.
-pub fn channel(kv: Arc<KvHandler>, buffers: Permit) -> (ResponseSender, ResponseStream) {
+pub fn channel(responder: Arc<Responder>, buffers: Permit) -> (ResponseSender, ResponseStream) {
     let (sender, queue) = mpsc::unbounded_channel();
     let stream = ResponseStream {
-        kv,
+        responder,
         queue,
         header: None,
         buffers,
@@ -139,7 +139,7 @@ pub fn channel(kv: Arc<KvHandler>, buffers: Permit) -> (ResponseSender, Response
 
 /// The response stream.
 pub struct ResponseStream {
-    kv: Arc<KvHandler>,
+    responder: Arc<Responder>,
     queue: mpsc::UnboundedReceiver<Queued>,
     /// The last sent header.
     header: Option<ResponseHeader>,
@@ -150,7 +150,7 @@ pub struct ResponseStream {
 impl ResponseStream {
     /// Returns the header if it has changed since the last response.
     fn changed_header(&mut self, revision: u64) -> Option<ResponseHeader> {
-        let leader_info = self.kv.node.leader_info();
+        let leader_info = self.responder.leader_info();
         let known = self.header.as_ref().is_some_and(|header| {
             let leader = leader_info.leader.as_ref();
             header.term == leader_info.term && header.leader_id == leader.map_or(0, |leader| leader.id)
@@ -158,7 +158,7 @@ impl ResponseStream {
         if known {
             return None;
         }
-        let header = self.kv.node.header(revision);
+        let header = self.responder.header(revision);
         self.header = Some(header.clone());
         Some(header)
     }

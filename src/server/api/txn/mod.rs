@@ -23,15 +23,16 @@ use nezha_api::etcd::{
 use nezha_store::txn::{self, CommandResult, CountCache, PrepareError, PreparedTxn, RangeError, Refusal};
 use nezha_store::{ApplyResult, Store, command};
 use nezha_vlog::format::BODY_LEN_MAX;
-use tokio::time::{timeout, timeout_at};
+use tokio::time::timeout;
 
 use super::kv::KvHandler;
-use crate::config::Config;
+use crate::api::proposer::Proposer;
+use crate::api::readers::Readers;
 use crate::gate::call_context::CallContext;
 use crate::gate::methods::{Access, TXN};
 use crate::gate::refusal::refusal_error;
 use crate::memory::{Admitted, Permit, Purpose, Reply};
-use crate::node_state::NodeState;
+use crate::node_state::{Readiness, Responder};
 
 pub use read::TxnReply;
 
@@ -48,14 +49,18 @@ const SMALL_BYTES: u64 = 256 << 10;
 
 /// Serves the transactions of this member. The caller has routed them by their [`access`].
 pub struct TxnHandler {
-    store: Arc<Store>,
-    node: Arc<NodeState>,
-    kv: Arc<KvHandler>,
-    counts: Arc<CountCache>,
+    pub(super) responder: Arc<Responder>,
+    pub(super) readiness: Arc<Readiness>,
+    pub(super) store: Arc<Store>,
+    pub(super) proposer: Arc<Proposer>,
+    pub(super) readers: Arc<Readers>,
+    pub(super) kv: Arc<KvHandler>,
+    pub(super) counts: Arc<CountCache>,
     /// See [`Config`].
-    max_txn_ops: usize,
-    values_bytes_max: u64,
-    scan_lifetime: Duration,
+    pub(super) max_txn_ops: usize,
+    pub(super) value_bytes_max: u64,
+    pub(super) values_bytes_max: u64,
+    pub(super) scan_lifetime: Duration,
 }
 
 /// Returns a transaction without comparisons.
@@ -139,26 +144,13 @@ enum Failure {
 }
 
 impl TxnHandler {
-    /// Serves the keys of `kv`.
-    pub fn new(config: &Config, kv: Arc<KvHandler>, node: Arc<NodeState>, store: Arc<Store>) -> Self {
-        Self {
-            node,
-            kv,
-            counts: Arc::default(),
-            max_txn_ops: config.max_txn_ops,
-            values_bytes_max: config.values_bytes_max,
-            scan_lifetime: config.scan_lifetime,
-            store,
-        }
-    }
-
     /// Runs a transaction. Its response is not streamed.
     pub async fn txn(self: &Arc<Self>, request: TxnRequest, call: CallContext) -> Reply<TxnResponse> {
         validate::txn(&request, self.max_txn_ops)?;
         if (TXN.access)(&request) == Access::LeaderWrite {
             return self.write(request, call).await;
         }
-        self.node.read_point(read::is_stale(&request), &call).await?;
+        self.readiness.read_point(read::is_stale(&request), &call).await?;
         let (result, permit) = self.read_keys(request, &call).await?;
         self.txn_response(result, Some(permit), &call).await
     }
@@ -205,16 +197,16 @@ impl TxnHandler {
 
     /// Runs a transaction that writes, and whose structure is valid.
     async fn write(self: &Arc<Self>, request: TxnRequest, mut call: CallContext) -> Reply<TxnResponse> {
-        validate::sizes(&request, self.kv.value_bytes_max())?;
+        validate::sizes(&request, self.value_bytes_max)?;
         let permit = self.admit_ranges(&request, &call).await?;
         if let cost @ 1.. = validate::range_overlap(&request).max(count_items(&request) / ITEMS_PER_SLOT) {
-            self.kv.admit_range_write(cost, &mut call).await?;
+            self.proposer.admit_range_write(cost, &mut call).await?;
         }
         let result = self.write_txn(request, &call).await?;
         // The response may wait for a slow client.
         call.range_write = None;
         let response = self.txn_response(result, permit, &call).await;
-        response.map_err(|error| errors::response_failed(&self.node.name, &error))
+        response.map_err(|error| errors::response_failed(&self.responder.name, &error))
     }
 
     /// Reserves memory for the ranges that a transaction returns after it has written. A write cannot be
@@ -263,14 +255,13 @@ impl TxnHandler {
         let mut hold = None;
         for attempt in 0..ATTEMPTS_MAX {
             if attempt > 0 && hold.is_none() {
-                let holding = self.kv.key_holds.hold(&keys);
+                let holding = self.proposer.key_holds.hold(&keys);
                 // Many transactions often compare one value, and all but one fail at their next attempt.
                 hold = if attempt < ATTEMPTS_BEFORE_QUEUE {
                     holding.now_or_never().flatten()
                 } else {
-                    let timed_out =
-                        |_| errors::timed_out(&self.node.name, "earlier transactions on the same key");
-                    timeout_at(call.deadline, holding).await.map_err(timed_out)?
+                    call.wait_for("earlier transactions on the same key", holding)
+                        .await?
                 };
             }
             let mut preparing = pin!(self.prepare_values(&request, call));
@@ -300,7 +291,7 @@ impl TxnHandler {
         let (request, super_version) = (request.clone(), self.store.super_version());
         let prepare =
             move |is_canceled: &dyn Fn() -> bool| txn::prepare(request, &super_version, is_canceled);
-        let prepared = self.kv.on_cancelable_reader(&call, prepare).await?;
+        let prepared = self.readers.run_cancelable(&call, prepare).await?;
         let prepared = prepared.map_err(|error| self.call_error(Failure::Prepare(error)))?;
         Ok((prepared, call))
     }
@@ -314,17 +305,13 @@ impl TxnHandler {
         }
         let super_version = self.store.super_version();
         let read = move || super_version.index().multi_get_meta(&keys);
-        let metas = self.kv.on_reader(&call, read).await?;
-        let metas = metas.map_err(|error| self.node.store_error(&error.into()))?;
+        let metas = self.readers.run(&call, read).await?;
+        let metas = metas.map_err(|error| self.responder.store_error(&error.into()))?;
         let bytes = metas.iter().flatten().map(|meta| meta.value_len as u64).sum();
         if bytes > BODY_LEN_MAX {
             return Err(self.call_error(Failure::Prepare(PrepareError::TooLarge)));
         }
-        call.copies = Some(
-            call.account
-                .acquire(Purpose::Response, bytes, call.deadline)
-                .await?,
-        );
+        call.copies = Some(call.reserve(bytes).await?);
         Ok(call)
     }
 
@@ -339,14 +326,14 @@ impl TxnHandler {
         if command.size() > BODY_LEN_MAX {
             return Err(self.call_error(Failure::Prepare(PrepareError::TooLarge)));
         }
-        self.kv.write(command, call.clone()).await
+        self.proposer.write_then(command, call.clone(), |_| {}).await
     }
 
     fn call_error(&self, failure: Failure) -> CallError {
         match failure {
             Failure::Refused(refusal) => refusal_error(refusal),
             Failure::Prepare(PrepareError::Store(error)) | Failure::Range(RangeError::Store(error)) => {
-                self.node.store_error(&error)
+                self.responder.store_error(&error)
             }
             Failure::Prepare(error) => errors::refused(Reason::LimitExceeded, &error.to_string()),
             Failure::Range(error) => errors::refused(Reason::LimitExceeded, &error.to_string()),

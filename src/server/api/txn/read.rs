@@ -17,7 +17,6 @@ use tonic::body::Body;
 use super::response::ResponseSize;
 use super::streamed::{ResponseType, reject_first_retry};
 use super::{ATTEMPTS_MAX, Failure, TxnHandler, unconditional_txn, validate};
-use crate::api::etcd;
 use crate::gate::call_context::CallContext;
 use crate::memory::{Account, Admitted, Permit, Purpose, Reply, UNCOUNTED_BYTES_MAX};
 
@@ -80,7 +79,7 @@ impl TxnHandler {
         call: CallContext,
     ) -> Result<TxnReply<RangeResponse>, CallError> {
         validate::range(&request)?;
-        self.node.read_point(request.serializable, &call).await?;
+        self.readiness.read_point(request.serializable, &call).await?;
         if let Some(read) = self.try_read_key(&request, &call.account)? {
             return Ok(TxnReply::Whole(read));
         }
@@ -121,11 +120,11 @@ impl TxnHandler {
                 "RangeStream does not support revision filters",
             ));
         }
-        self.node.read_point(request.serializable, &call).await?;
+        self.readiness.read_point(request.serializable, &call).await?;
         request.revision = request.revision.max(0);
         if is_by_key && !request.count_only && !request.range_end.is_empty() {
             let body = self.kv.range_stream(request, self.counts.clone(), call).await?;
-            return Ok(TxnReply::Streamed(etcd::convert_trailers(body)));
+            return Ok(TxnReply::Streamed(body));
         }
         // A count and a single key need only one message. etcd accepts a `sort_target` without an order, but
         // sorts only within each message. With one message, the whole result is sorted.
@@ -161,7 +160,7 @@ impl TxnHandler {
         call: CallContext,
     ) -> Result<TxnReply<TxnResponse>, CallError> {
         validate::txn(&request, self.max_txn_ops)?;
-        self.node.read_point(is_stale(&request), &call).await?;
+        self.readiness.read_point(is_stale(&request), &call).await?;
         let (hash, is_nested) = (hash_reads(&request), has_nested(&request));
         reject_first_retry(&call, hash)?;
         let (result, keys) = self.read_keys(request, &call).await?;
@@ -183,11 +182,12 @@ impl TxnHandler {
         }
         let super_version = self.store.super_version();
         let found = super_version.index().try_get_at_revision(&request.key);
-        let Some((revision, entry)) = found.map_err(|error| self.node.store_error(&error.into()))? else {
+        let Some((revision, entry)) = found.map_err(|error| self.responder.store_error(&error.into()))?
+        else {
             return Ok(None);
         };
         let mut response = RangeResponse {
-            header: Some(self.node.etcd_header(revision)),
+            header: Some(self.responder.etcd_header(revision)),
             count: i64::from(entry.is_some()),
             ..RangeResponse::default()
         };
@@ -202,7 +202,7 @@ impl TxnHandler {
                     }
                 }
                 let read = super_version.try_read(&entry, &request.key);
-                match read.map_err(|error| self.node.store_error(&error))? {
+                match read.map_err(|error| self.responder.store_error(&error))? {
                     Some(read) => value = read,
                     None => return Ok(None),
                 }
@@ -218,9 +218,9 @@ impl TxnHandler {
         request: TxnRequest,
         call: &CallContext,
     ) -> Result<(CommandResult, Permit), CallError> {
-        validate::sizes(&request, self.kv.value_bytes_max())?;
+        validate::sizes(&request, self.value_bytes_max)?;
         for range in reads(&request) {
-            self.node.check_applied(range.revision.cast_unsigned())?;
+            self.readiness.check_applied(range.revision.cast_unsigned())?;
         }
         let (result, permit) = self.read_counted(request, call).await?;
         Ok((result.map_err(|failure| self.call_error(failure))?, permit))
@@ -236,13 +236,10 @@ impl TxnHandler {
         let mut bytes = FIRST_BYTES;
         loop {
             // etcd's Go client does not repeat a call after OVERLOADED.
-            let permit = call
-                .account
-                .acquire_until(Purpose::Keys, bytes, Some(call.deadline))
-                .await?;
+            let permit = call.reserve_until_deadline(Purpose::Keys, bytes).await?;
             let (request, super_version, counts) =
                 (request.clone(), self.store.super_version(), self.counts.clone());
-            let read = self.kv.on_cancelable_reader(call, move |is_canceled| {
+            let read = self.readers.run_cancelable(call, move |is_canceled| {
                 let grow = |needed: u64| {
                     if needed > permit.bytes() {
                         permit.try_grow((needed + needed.min(STEP_BYTES_MAX)).min(RANGES_BYTES_MAX));

@@ -2,14 +2,13 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use nezha_api::errors::{self, CallError, Reason};
 use nezha_api::etcd::response_op::Response as OperationResponse;
 use nezha_api::etcd::{
     DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, ResponseHeader, ResponseOp, TxnResponse,
 };
 use nezha_store::txn::{CommandResult, OperationResult, Pair, RangeRead, TxnResult, pair_bytes};
-use nezha_store::{SuperVersion, ValueReader};
+use nezha_store::{Cursor, SuperVersion};
 
 use super::read::WHOLE_BYTES_MAX;
 use super::{Failure, TxnHandler};
@@ -70,7 +69,7 @@ impl TxnHandler {
         key_permit: Option<Permit>,
         call: &CallContext,
     ) -> Reply<TxnResponse> {
-        let header = Some(self.node.etcd_header(result.revision));
+        let header = Some(self.responder.etcd_header(result.revision));
         let (response, permit) = if result.txn.has_pairs() {
             let result = self.read_pending(result, call).await?;
             let size = ResponseSize::of(&result.txn);
@@ -87,14 +86,13 @@ impl TxnHandler {
             let copies = if bytes > WHOLE_BYTES_MAX { 2 } else { 1 };
             // Until the deadline, because the transaction may already have written.
             let permit = call
-                .account
-                .acquire_until(Purpose::Response, copies * size.total(), Some(call.deadline))
+                .reserve_until_deadline(Purpose::Response, copies * size.total())
                 .await?;
             drop(key_permit);
             let this = self.clone();
             // The thread holds the permit, because it continues if the client disconnects.
             let convert = move || (this.convert(result.txn, result.super_version.as_ref()), permit);
-            let (response, permit) = self.kv.on_reader(call, convert).await?;
+            let (response, permit) = self.readers.run(call, convert).await?;
             (response?, Some(permit))
         } else {
             (self.convert(result.txn, None)?, None)
@@ -111,7 +109,7 @@ impl TxnHandler {
         if result.view.is_none() {
             return Ok(result);
         }
-        let read = self.kv.on_cancelable_reader(call, move |is_canceled| {
+        let read = self.readers.run_cancelable(call, move |is_canceled| {
             result.read_pending(is_canceled).map(|()| result)
         });
         read.await?
@@ -178,21 +176,9 @@ impl TxnHandler {
         super_version: Option<&Arc<SuperVersion>>,
     ) -> Result<Vec<KeyValue>, CallError> {
         let mut read = Vec::with_capacity(pairs.len());
-        let Some(super_version) = super_version.filter(|_| !keys_only) else {
-            read.extend(
-                pairs
-                    .into_iter()
-                    .map(|(key, entry)| entry.key_value(key, Bytes::new())),
-            );
-            return Ok(read);
-        };
-        let (mut reader, mut pairs) = (ValueReader::new(super_version.clone()), pairs.into_iter());
-        while let Some(row) = reader
-            .next_of(&mut pairs)
-            .map_err(|error| self.node.store_error(&error))?
-        {
-            read.push(row.into_key_value());
-        }
+        let mut cursor = Cursor::over(pairs, super_version.filter(|_| !keys_only).cloned());
+        let rest = cursor.read_piece(u64::MAX, &|| false, |pair| read.push(pair));
+        rest.map_err(|error| self.responder.store_error(&error))?;
         Ok(read)
     }
 }

@@ -11,8 +11,8 @@ use nezha_api::chunks::{CHUNK_BYTES, ChunkEncoder};
 use nezha_api::codec::field_len;
 use nezha_api::errors::{self, CallError, Reason};
 use nezha_api::etcd::{RangeResponse, ResponseHeader, TxnResponse};
-use nezha_store::txn::{CommandResult, OperationResult, Pair, RangeRead, RangeResult, pair_bytes};
-use nezha_store::{StoreError, SuperVersion, ValueReader, ValueRow};
+use nezha_store::txn::{CommandResult, OperationResult, RangeRead, RangeResult, pair_bytes};
+use nezha_store::{Cursor, Rest, StoreError, SuperVersion};
 use prost::Message;
 use prost::encoding::{self, WireType};
 use tokio::time::{Instant, timeout_at};
@@ -27,11 +27,8 @@ use crate::memory::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
 use crate::memory::{Permit, Purpose};
 use crate::platform::spawn_isolated;
 
-/// Size of the encoded keys and values that a thread reads at a time, in bytes. The last value may exceed it;
-/// a short one still fits into the chunk.
-const PIECE_BYTES: usize = CHUNK_BYTES / 8 * 7;
 /// Memory of a response besides its keys and its largest value: a piece, and the batches of its
-/// [`ValueReader`].
+/// [`Cursor`].
 const RESPONSE_OVERHEAD_BYTES: u64 = 1 << 20;
 /// A read counts as the retry of an expired one if it arrives within this time after the reset.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
@@ -86,10 +83,10 @@ impl TxnHandler {
         call.deadline = call.deadline.min(expiry);
         // The request is no longer in memory. Writes and a graceful stop wait for its permit.
         call.permit = None;
-        let header = self.node.etcd_header(result.revision);
+        let header = self.responder.etcd_header(result.revision);
         // Runs on a blocking thread, because a million keys would delay Raft.
         let layout = move || (Layout::new(result, header, response_type), keys);
-        let (layout, keys) = self.kv.on_reader(&call, layout).await?;
+        let (layout, keys) = self.readers.run(&call, layout).await?;
         if layout.len > RESPONSE_BYTES_MAX {
             let text = format!(
                 "response too large: {} bytes, limit {RESPONSE_BYTES_MAX}; use `limit` or `keys_only`",
@@ -99,10 +96,7 @@ impl TxnHandler {
         }
         keys.resize(layout.pair_bytes);
         let bytes = RESPONSE_OVERHEAD_BYTES + layout.largest_value_bytes as u64;
-        let values = call
-            .account
-            .acquire_until(Purpose::Response, bytes, Some(call.deadline))
-            .await?;
+        let values = call.reserve_until_deadline(Purpose::Response, bytes).await?;
         // The Rust client waits beyond its stated deadline while bytes arrive. Other clients cancel the call
         // at their deadline.
         call.deadline = expiry;
@@ -137,7 +131,10 @@ impl TxnHandler {
                         .lock()
                         .push((read_hash, Instant::now()));
                 }
-                Some(errors::timed_out(&self.node.name, "a large response to be sent"))
+                Some(errors::timed_out(
+                    &self.responder.name,
+                    "a large response to be sent",
+                ))
             }
         };
         writer
@@ -156,14 +153,15 @@ impl TxnHandler {
         writer.write(&layout.head).await?;
         for range in layout.ranges {
             writer.write(&range.before).await?;
-            let mut pairs = range.pairs;
-            while !pairs.is_done {
+            let (mut pairs, mut rest) = (range.pairs, Rest::Rows(0));
+            while rest != Rest::Nothing {
                 // The thread holds the permits, because it continues if the client disconnects.
                 let permits = permits.clone();
-                let read = move || (pairs.next_piece(), pairs, permits);
-                let piece;
-                (piece, pairs, _) = self.kv.on_reader(call, read).await?;
-                for chunk in piece.map_err(|error| self.node.store_error(&error))? {
+                let read = move || (encode_piece(&mut pairs), pairs, permits);
+                let (piece, chunks);
+                (piece, pairs, _) = self.readers.run(call, read).await?;
+                (chunks, rest) = piece.map_err(|error| self.responder.store_error(&error))?;
+                for chunk in chunks {
                     // The writer copies a long value in parts, so that the timeout can free it.
                     if chunk.len() > CHUNK_BYTES {
                         writer.write(&chunk).await?;
@@ -197,7 +195,7 @@ struct Layout {
 /// The field `kvs` of a range, and the encoded fields around it.
 struct RangeLayout {
     before: Vec<u8>,
-    pairs: PairEncoder,
+    pairs: Cursor,
     after: Vec<u8>,
 }
 
@@ -274,42 +272,14 @@ impl Layout {
         }
         first_fields.encode_raw(&mut before);
         self.len += before.len() + kvs_len + after.len();
-        let pairs = PairEncoder {
-            is_done: selected.pairs.is_empty(),
-            unread: selected.pairs.into_iter(),
-            reader: super_version.map(ValueReader::new),
-        };
+        let pairs = Cursor::over(selected.pairs, super_version);
         self.ranges.push(RangeLayout { before, pairs, after });
     }
 }
 
-/// Reads the values of a range, and encodes the items of its field `kvs`.
-struct PairEncoder {
-    unread: std::vec::IntoIter<Pair>,
-    /// `None` if the response has only keys.
-    reader: Option<ValueReader>,
-    is_done: bool,
-}
-
-impl PairEncoder {
-    /// Encodes about [`PIECE_BYTES`]. Blocking.
-    fn next_piece(&mut self) -> Result<Vec<Bytes>, StoreError> {
-        let (mut piece, mut bytes) = (ChunkEncoder::new(CHUNK_BYTES, CHUNK_BYTES), 0);
-        while bytes < PIECE_BYTES {
-            let item = match &mut self.reader {
-                Some(reader) => reader.next_of(&mut self.unread)?.map(ValueRow::into_key_value),
-                None => self
-                    .unread
-                    .next()
-                    .map(|(key, entry)| entry.key_value(key, Bytes::new())),
-            };
-            let Some(item) = item else {
-                self.is_done = true;
-                break;
-            };
-            bytes += item.encoded_len();
-            piece.field(KVS_FIELD, item);
-        }
-        Ok(piece.finish())
-    }
+/// Encodes the next items of the field `kvs`. Blocking.
+fn encode_piece(pairs: &mut Cursor) -> Result<(Vec<Bytes>, Rest), StoreError> {
+    let mut piece = ChunkEncoder::new(CHUNK_BYTES, CHUNK_BYTES);
+    let rest = pairs.read_piece(CHUNK_BYTES as u64, &|| false, |pair| piece.field(KVS_FIELD, pair))?;
+    Ok((piece.finish(), rest))
 }

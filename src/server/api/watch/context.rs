@@ -6,36 +6,31 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use nezha_api::errors::CallError;
+use nezha_store::Store;
 use tokio::time::sleep;
 
-use crate::config::Config;
 use crate::gate::Gate;
 use crate::memory::{Account, Permit, Purpose};
-use crate::node_state::NodeState;
+use crate::node_state::{Readiness, Responder};
 use crate::platform::Mutex;
+use crate::watch::Hub;
 
 /// Events from the cache count for a stream if it needs longer to send them, because the cache may drop them.
 const SLOW_AFTER: Duration = Duration::from_secs(1);
 
-/// Settings and limits that all streams of a member share.
-pub(super) struct StreamContext {
-    pub(super) node: Arc<NodeState>,
-    pub(super) gate: Arc<Gate>,
+/// Serves watches.
+pub struct WatchHandler {
+    pub(crate) watch_hub: Arc<Hub>,
+    pub(crate) responder: Arc<Responder>,
+    pub(crate) readiness: Arc<Readiness>,
+    pub(crate) store: Arc<Store>,
+    pub(crate) gate: Arc<Gate>,
     /// For each cached revision, a counter of references: each stream that sends it slowly holds one.
-    slow_streams: Mutex<BTreeMap<u64, Weak<()>>>,
-    pub(super) progress_interval: Duration,
+    pub(crate) slow_streams: Mutex<BTreeMap<u64, Weak<()>>>,
+    pub(crate) progress_interval: Duration,
 }
 
-impl StreamContext {
-    pub(super) fn new(config: &Config, node: Arc<NodeState>, gate: Arc<Gate>) -> Self {
-        Self {
-            node,
-            gate,
-            slow_streams: Mutex::default(),
-            progress_interval: config.watch_progress_interval,
-        }
-    }
-
+impl WatchHandler {
     /// Runs while a stream sends a cached revision of `bytes`. The slow streams each count an equal part.
     pub(super) async fn count_if_slow(&self, revision: u64, bytes: u64, permit: &Permit) -> Infallible {
         let own_bytes = permit.bytes();

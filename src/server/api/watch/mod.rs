@@ -9,48 +9,25 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::WatchRequest;
-use nezha_store::Store;
 use tonic::Streaming;
 use tonic::body::Body;
 
 use super::etcd;
-use crate::config::Config;
-use crate::gate::Gate;
 use crate::gate::call_context::CallContext;
 use crate::gate::methods::WATCH;
 use crate::memory::response_writer::ResponseWriter;
 use crate::memory::{Permit, Purpose};
-use crate::node_state::NodeState;
 use crate::platform::isolate;
 use crate::watch::Watcher;
-use context::StreamContext;
 use stream::WatchStream;
 
-pub use context::EventMemory;
+pub use context::{EventMemory, WatchHandler};
 pub use stream::read_error;
 
 /// Memory of a watcher with the task of its call, in bytes.
 const WATCHER_BYTES: u64 = 4 << 10;
 
-/// Serves watches.
-pub struct WatchHandler {
-    store: Arc<Store>,
-    node: Arc<NodeState>,
-    gate: Arc<Gate>,
-    context: StreamContext,
-}
-
 impl WatchHandler {
-    /// Creates the handler.
-    pub fn new(config: &Config, node: Arc<NodeState>, gate: Arc<Gate>, store: Arc<Store>) -> Self {
-        Self {
-            context: StreamContext::new(config, node.clone(), gate.clone()),
-            node,
-            gate,
-            store,
-        }
-    }
-
     /// Starts a watch stream, and returns the body of its response.
     ///
     /// Errors: those of the gate, and OVERLOADED.
@@ -66,7 +43,7 @@ impl WatchHandler {
         let (mut writer, body) = ResponseWriter::new(call.account.clone());
         tokio::spawn(isolate(async move {
             let closed = writer.closed();
-            let stream = WatchStream::new(&self.context, &call, watcher, &mut writer);
+            let stream = WatchStream::new(&self, &call, watcher, &mut writer);
             // Polled only after it has woken this task, and not for each event.
             let mut interrupted = FuturesUnordered::from_iter([self.interrupted(&call)]);
             let error = tokio::select! {
@@ -89,19 +66,23 @@ impl WatchHandler {
     pub async fn open(&self, call: &CallContext, extra_bytes: usize) -> Result<(Watcher, Permit), CallError> {
         let permit = call
             .account
-            .acquire(Purpose::Stream, WATCHER_BYTES + extra_bytes as u64, call.deadline)
+            .acquire(
+                Purpose::LongLived,
+                WATCHER_BYTES + extra_bytes as u64,
+                call.deadline,
+            )
             .await?;
         let group = call.account.id.number;
-        Ok((Watcher::new(self.node.watch_hub.clone(), group).await, permit))
+        Ok((Watcher::new(self.watch_hub.clone(), group).await, permit))
     }
 
-    /// Waits until a call must end, and returns its error: as [`NodeState::interrupted`], or this member is
+    /// Waits until a call must end, and returns its error: as [`Readiness::interrupted`], or this member is
     /// in the minority.
     pub async fn interrupted(&self, call: &CallContext) -> CallError {
         tokio::select! {
             biased;
-            error = self.node.interrupted(call.requires_leader) => error,
-            () = self.store.wait_minority() => errors::in_minority(&self.node.name),
+            error = self.readiness.interrupted(call.requires_leader) => error,
+            () = self.store.wait_minority() => errors::in_minority(&self.responder.name),
         }
     }
 }

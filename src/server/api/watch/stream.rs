@@ -14,7 +14,7 @@ use prost::Message;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 use tonic::{Code, Status};
 
-use super::context::{EventMemory, StreamContext};
+use super::context::{EventMemory, WatchHandler};
 use crate::api::etcd;
 use crate::gate::auth::Authorization;
 use crate::gate::call_context::CallContext;
@@ -22,7 +22,7 @@ use crate::gate::key_ranges::watch_range;
 use crate::gate::methods::WATCH;
 use crate::memory::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
 use crate::memory::{Account, Count, Counted, Permit, Purpose, UNCOUNTED_BYTES_MAX};
-use crate::node_state::{NodeState, REVISION_WAIT};
+use crate::node_state::{REVISION_WAIT, Responder};
 use crate::watch::{EncodedEvent, EventReader, KeyRange, ReadError, Update, Watch, WatchId, Watcher};
 
 /// Id in responses that belong to no single watch.
@@ -41,12 +41,12 @@ const WATCH_BYTES: usize = 1 << 10;
 const PROGRESS_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Converts an error of a watcher to the error for the client.
-pub fn read_error(node: &NodeState, error: ReadError) -> CallError {
+pub fn read_error(responder: &Responder, error: ReadError) -> CallError {
     match error {
-        ReadError::Store(error) => node.store_error(&error),
+        ReadError::Store(error) => responder.store_error(&error),
         // Clients watch again after this error.
-        ReadError::Moved => errors::timed_out(&node.name, "the client to read a large response"),
-        ReadError::Thread(_) => errors::stopping(&node.name),
+        ReadError::Moved => errors::timed_out(&responder.name, "the client to read a large response"),
+        ReadError::Thread(_) => errors::stopping(&responder.name),
     }
 }
 
@@ -78,7 +78,7 @@ struct DueProgress {
 }
 
 pub(super) struct WatchStream<'a> {
-    context: &'a StreamContext,
+    handler: &'a WatchHandler,
     call: &'a CallContext,
     account: &'a Account,
     /// The number of revocations for which all watches were checked.
@@ -102,16 +102,16 @@ pub(super) struct WatchStream<'a> {
 
 impl<'a> WatchStream<'a> {
     pub(super) fn new(
-        context: &'a StreamContext,
+        handler: &'a WatchHandler,
         call: &'a CallContext,
         watcher: Watcher,
         writer: &'a mut ResponseWriter,
     ) -> Self {
         Self {
-            context,
+            handler,
             call,
             account: &call.account,
-            revocations: context.node.store.auth().revocations(),
+            revocations: handler.store.auth().revocations(),
             lacks_memory: false,
             watcher,
             writer,
@@ -131,10 +131,10 @@ impl<'a> WatchStream<'a> {
     ) -> Result<Infallible, CallError> {
         // Polls the requests only after they have woken this task, and not for each event.
         let mut requests = select_all([requests]);
-        let period = self.context.progress_interval;
+        let period = self.handler.progress_interval;
         let mut notifications = interval_at(Instant::now() + period, period);
         notifications.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let auth = self.context.node.store.auth();
+        let auth = self.handler.store.auth();
         let mut wants_notifications = false;
         loop {
             let is_progress_due = !self.requested.is_empty() || self.periodic.is_some();
@@ -158,7 +158,7 @@ impl<'a> WatchStream<'a> {
     async fn handle(&mut self, request: WatchRequest) -> Result<bool, CallError> {
         let admit = async {
             let mut call = self.call.operation(Duration::ZERO, None);
-            self.context.gate.admit(WATCH.with(&request), &mut call).await
+            self.handler.gate.admit(WATCH.with(&request), &mut call).await
         };
         // Boxed, so that an idle stream stays small.
         let authorization = match Box::pin(admit).await {
@@ -207,7 +207,7 @@ impl<'a> WatchStream<'a> {
             };
         let memory = self
             .account
-            .acquire_until(Purpose::Stream, bytes, Some(until))
+            .acquire_until(Purpose::LongLived, bytes, Some(until))
             .await;
         self.lacks_memory = memory.is_err();
         memory.ok()
@@ -292,7 +292,7 @@ impl<'a> WatchStream<'a> {
 
     /// Cancels the watches that have lost their permission. Errors: the stream has no valid user.
     async fn cancel_revoked(&mut self) -> Result<(), CallError> {
-        self.revocations = self.context.node.store.auth().revocations();
+        self.revocations = self.handler.store.auth().revocations();
         planted!("watch-outlives-permission" => return Ok(()));
         for id in Vec::from_iter(self.watches.keys().copied()) {
             let watch = self.watches.get_mut(&id).expect("each id occurs once");
@@ -313,16 +313,16 @@ impl<'a> WatchStream<'a> {
 
     /// Runs one round of the watcher.
     async fn send_events(&mut self) -> Result<(), CallError> {
-        let (context, mut memory) = (self.context, EventMemory::default());
+        let (handler, mut memory) = (self.handler, EventMemory::default());
         self.watcher.start_round();
         while let Some((id, update)) = self
             .watcher
             .next()
             .await
-            .map_err(|e| read_error(&context.node, e))?
+            .map_err(|e| read_error(&handler.responder, e))?
         {
             // After the events were selected, so that none of them follows a revocation.
-            if self.revocations != context.node.store.auth().revocations() {
+            if self.revocations != handler.store.auth().revocations() {
                 self.cancel_revoked().await?;
                 if !self.watches.contains_key(&id) {
                     continue;
@@ -347,7 +347,7 @@ impl<'a> WatchStream<'a> {
         events: EventReader,
         memory: &mut EventMemory,
     ) -> Result<(), CallError> {
-        let (context, bytes, revision) = (self.context, events.memory_bytes as u64, events.revision);
+        let (handler, bytes, revision) = (self.handler, events.memory_bytes as u64, events.revision);
         let is_shared = events.is_cached && bytes > SHARED_BYTES;
         let own_bytes = events.list_bytes() as u64 + if is_shared { SHARED_BYTES } else { bytes };
         let Some(permit) = memory.try_admit(self.account, own_bytes) else {
@@ -359,7 +359,7 @@ impl<'a> WatchStream<'a> {
         tokio::select! {
             biased;
             result = self.send(id, events) => result,
-            never = context.count_if_slow(revision, bytes, &permit), if is_shared => match never {},
+            never = handler.count_if_slow(revision, bytes, &permit), if is_shared => match never {},
         }
     }
 
@@ -385,7 +385,7 @@ impl<'a> WatchStream<'a> {
             let piece = events
                 .next_piece()
                 .await
-                .map_err(|e| read_error(&self.context.node, e))?;
+                .map_err(|e| read_error(&self.handler.responder, e))?;
             if is_fragmented {
                 response.fragment = !events.is_done();
                 let len = piece.iter().map(EncodedEvent::field_len).sum();
@@ -403,13 +403,13 @@ impl<'a> WatchStream<'a> {
 
     /// Returns the revision for a response that creates or cancels a watch.
     fn announce_revision(&mut self) -> u64 {
-        self.announced_revision = self.context.node.known_revision();
+        self.announced_revision = self.handler.readiness.known_revision();
         self.announced_revision
     }
 
     fn due_progress(&self) -> DueProgress {
         DueProgress {
-            revision_min: self.context.node.known_revision(),
+            revision_min: self.handler.readiness.known_revision(),
             until: Instant::now() + REVISION_WAIT,
         }
     }
@@ -467,7 +467,7 @@ impl<'a> WatchStream<'a> {
 
     fn response(&self, watch_id: WatchId, revision: u64) -> WatchResponse {
         WatchResponse {
-            header: Some(self.context.node.etcd_header(revision)),
+            header: Some(self.handler.responder.etcd_header(revision)),
             watch_id,
             ..WatchResponse::default()
         }

@@ -11,6 +11,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use nezha_api::errors::{self, CallError};
+use nezha_raft::PeerIdentity;
+use nezha_store::Store;
 use nezha_store::system::auth::{Action, Auth, AuthState, Caller, Need};
 use nezha_store::txn::{AuthError, CommandError, Refusal};
 use tokio::time::Instant;
@@ -24,7 +26,7 @@ use super::refusal::auth_error;
 use crate::config::AuthOptions;
 use crate::logging::audit::AuditLog;
 use crate::memory::Account;
-use crate::node_state::NodeState;
+use crate::node_state::Readiness;
 use audit::AuditRecord;
 use tokens::Tokens;
 
@@ -33,7 +35,8 @@ const CATCH_UP_WAIT: Duration = Duration::from_secs(1);
 
 /// Checks the calls of one member.
 pub struct Authorizer {
-    node: Arc<NodeState>,
+    readiness: Arc<Readiness>,
+    store: Arc<Store>,
     pub tokens: Tokens,
     pub audit_log: Option<AuditLog>,
     audits_writes: bool,
@@ -57,25 +60,33 @@ fn caller_of(account: &Account) -> Caller {
 }
 
 impl Authorizer {
-    pub fn new(node: Arc<NodeState>, options: &AuthOptions, audit_log: Option<AuditLog>) -> Self {
-        let state = node.store.index().state();
+    /// Creates the authorizer of the member with `identity`.
+    pub fn new(
+        readiness: Arc<Readiness>,
+        store: Arc<Store>,
+        identity: Arc<PeerIdentity>,
+        options: &AuthOptions,
+        audit_log: Option<AuditLog>,
+    ) -> Self {
+        let state = store.index().state();
         Self {
-            tokens: Tokens::new(options, node.raft.identity().clone()),
+            started_new: state.revision == 1 || state.max_node_id < identity.node_id,
+            tokens: Tokens::new(options, identity),
             allows_anonymous_status: options.allow_anonymous_status,
-            started_new: state.revision == 1 || state.max_node_id < node.node_id,
-            node,
+            readiness,
+            store,
             audit_log,
             audits_writes: options.audit_writes,
         }
     }
 
     fn auth(&self) -> &Auth {
-        self.node.store.auth()
+        self.store.auth()
     }
 
     /// Whether this member is new and has not caught up, so that the cluster may have users that it lacks.
     pub fn are_users_unknown(&self) -> bool {
-        self.started_new && !self.node.was_ready() && !self.auth().is_enabled()
+        self.started_new && !self.readiness.was_ready() && !self.auth().is_enabled()
     }
 
     /// Sets the user of a new connection, so that its first request already uses the memory of this user.
@@ -158,7 +169,7 @@ impl Authorizer {
         let mut authorization = self.prepare(request, call);
         let is_newer =
             |(caller, _): (Caller, _)| caller.login_revision > self.auth().state().settings.revision;
-        if authorization.needs_root() && !(self.node.is_ready() && self.auth().state().users.is_empty())
+        if authorization.needs_root() && !(self.readiness.is_ready() && self.auth().state().users.is_empty())
             || call.token().and_then(tokens::claims).is_some_and(is_newer)
         {
             return None;
@@ -173,7 +184,7 @@ impl Authorizer {
         let mut call = call.clone();
         // A client must not skip the wait with a short deadline.
         call.deadline = Instant::now() + CATCH_UP_WAIT;
-        self.node.wait_readable(false, &call).await.map(drop)
+        self.readiness.wait_readable(false, &call).await.map(drop)
     }
 
     /// Identifies the caller, and returns an authorization that is not checked yet.

@@ -19,7 +19,7 @@ use crate::gate::call_context::{TIMEOUT, admission_deadline};
 use crate::gate::methods::Size;
 use crate::memory::admission::{PREFIX_BYTES, Upload};
 use crate::memory::response_body::OpenCall;
-use crate::memory::{Account, Count, Purpose};
+use crate::memory::{Account, Count, Limit, Purpose};
 
 /// Maximum length of the request to calls without values. Keys may be longer in JSON than in gRPC.
 const SMALL_BODY_BYTES: u64 = 256 << 10;
@@ -70,7 +70,7 @@ pub async fn to_grpc(
     let messages = if text.len() <= INLINE_BYTES_MAX && count_messages(&text) <= INLINE_MESSAGES_MAX {
         transcode(method, text)?
     } else {
-        let _own_slot = account.slots.readers.acquire().await;
+        let _own_slot = account.limits.acquire(Limit::Readers, 1).await;
         // The thread holds the permits, because it continues if the client disconnects.
         let (method, permits) = (method.clone(), (permit.clone(), upload, PARSERS.acquire().await));
         let transcoded = tokio::task::spawn_blocking(move || (transcode(&method, text), permits)).await;

@@ -127,7 +127,7 @@ impl Collector {
             members: sections::members(&report),
             charts: self.charts.render(),
             gc: match gc {
-                Ok(Ok(gc)) => levels::render(&gc.0),
+                Ok(Ok(gc)) => levels::render(&gc),
                 Ok(Err(error)) => note(&error.message),
                 Err(_) => note("Reading the state of gc timed out. Check the disk of this member."),
             },
@@ -165,7 +165,7 @@ impl Collector {
         let request = StatusRequest { check_service: true };
         let response = if member.id == node.node_id {
             let call = CallContext::internal(MEMBER_TIMEOUT);
-            maintenance.status(request, call).await.map(|reply| reply.0)
+            maintenance.status(request, call).await
         } else {
             let connection = self.connections.lock().remove(&member.id);
             let mut client = match connection {

@@ -30,7 +30,6 @@ use super::gateway::http_status;
 use crate::api::Services;
 use crate::config::{Config, TlsMode};
 use crate::gate::call_context::{Arrival, CallContext, Origin};
-use crate::memory::Purpose;
 use crate::memory::response_body::OpenCall;
 use collector::{Collector, Sections};
 use prefixes::{PREFIX_BYTES_MAX, Prefixes};
@@ -154,10 +153,7 @@ impl StatusPage {
         let viewer = self.viewers.admit(call.clone(), shown).await?;
         let sections = timeout_at(call.deadline, self.collector.sections()).await;
         let sections = sections.map_err(|_| errors::timed_out(&self.name, "the status of the members"))?;
-        let permit = call
-            .account
-            .acquire(Purpose::Response, PAGE_BYTES, call.deadline)
-            .await?;
+        let permit = call.reserve(PAGE_BYTES).await?;
         let usage = viewer
             .sees_prefix
             .then(|| self.prefixes.section(&prefix, viewer.caller.user_id));

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use super::client::{Client, ClientId, Count, Counted};
 use super::fair_share::{Demand, Rounds};
 use super::ledger::{Grant, Ledger, PURPOSES, Purpose, RESERVE_SHARE};
+use super::limits::Limits;
 use crate::platform::{Mutex, MutexGuard};
 
 /// Memory of a connection without calls, in bytes.
@@ -40,7 +41,8 @@ const RETRY_AFTER: Duration = Duration::from_millis(250);
 
 /// Counts memory, and decides which connection receives more.
 pub struct Accountant {
-    node: String,
+    /// Name of this member, for errors.
+    pub node: String,
     /// In bytes.
     pub budget: u64,
     /// Maximum wait of [`Account::acquire`].
@@ -52,6 +54,8 @@ pub struct Accountant {
     counted_lease_bytes: AtomicU64,
     last_number: AtomicU64,
     accounts: Mutex<BTreeMap<ClientId, Weak<OpenAccount>>>,
+    /// By the id of the user.
+    user_limits: Mutex<BTreeMap<u64, Limits>>,
     rounds: Mutex<Rounds>,
     /// The last result of [`Accountant::share`], and its time.
     last_share: Mutex<Option<(u64, Instant)>>,
@@ -96,6 +100,7 @@ impl Accountant {
             counted_lease_bytes: AtomicU64::new(0),
             last_number: AtomicU64::new(0),
             accounts: Mutex::default(),
+            user_limits: Mutex::default(),
             rounds: Mutex::default(),
             last_share: Mutex::default(),
             lease_bytes: OnceLock::new(),
@@ -138,6 +143,11 @@ impl Accountant {
         clients.filter(|client| !client.cut_off.initialized()).collect()
     }
 
+    /// Returns the limits that all connections of a user share.
+    pub fn user_limits(&self, user_id: u64) -> Limits {
+        self.user_limits.lock().entry(user_id).or_default().clone()
+    }
+
     /// Whether the budget is used up.
     pub fn is_exhausted(&self) -> bool {
         self.is_exhausted.load(Ordering::Relaxed)
@@ -153,7 +163,7 @@ impl Accountant {
         let bytes = self.lease_bytes.get().map_or(0, |bytes| bytes());
         let mut state = self.state.lock();
         let old = self.counted_lease_bytes.swap(bytes, Ordering::Relaxed);
-        state.ledger.resize(Grant::of(Purpose::Fixed), old, bytes);
+        state.ledger.resize(Grant::of(Purpose::LongLived), old, bytes);
         let used = state.ledger.used;
         self.serve_waiters(state);
         used
@@ -318,7 +328,7 @@ impl Account {
 
     async fn wait(&self, purpose: Purpose, bytes: u64, until: Option<Instant>) -> Result<Permit, CallError> {
         let accountant = self.accountant();
-        let is_new = matches!(purpose, Purpose::Call | Purpose::Stream);
+        let is_new = matches!(purpose, Purpose::Call | Purpose::LongLived);
         let is_late = until.is_some_and(|until| Instant::now() >= until);
         if is_late || is_new && self.get(Count::Waiters) >= accountant.share() / WAITER_BYTES {
             return Err(self.overloaded(bytes));

@@ -43,7 +43,7 @@ fn cut_off<const N: usize>(accounts: &[Account; N]) -> Vec<usize> {
 #[tokio::test(start_paused = true)]
 async fn a_lone_connection_uses_the_whole_budget_and_is_not_cut_off_for_its_own_calls() {
     let all @ [lone, other] = &accounts();
-    let _idle = other.charge(Purpose::Fixed, 1);
+    let _idle = other.charge(Purpose::LongLived, 1);
     let permits: Vec<_> = std::iter::from_fn(|| lone.try_acquire(Purpose::Response, MIB)).collect();
     assert_eq!(permits.len() as u64 * MIB, BUDGET);
     let refused = acquire(lone, MIB).await.unwrap_err();
@@ -151,8 +151,8 @@ async fn busy_connections_take_turns_without_a_cut_off() {
 #[tokio::test(start_paused = true)]
 async fn each_purpose_and_the_small_connections_have_a_reserve() {
     let [large, small] = &accounts();
-    let _watches = large.charge(Purpose::Stream, BUDGET);
-    assert!(large.try_acquire(Purpose::Stream, 1).is_none());
+    let _watches = large.charge(Purpose::LongLived, BUDGET);
+    assert!(large.try_acquire(Purpose::LongLived, 1).is_none());
     let stages = [Purpose::Call, Purpose::Request, Purpose::Keys, Purpose::Response];
     let _call = stages.map(|purpose| large.try_acquire(purpose, BUDGET / 8).unwrap());
     assert!(large.try_acquire(Purpose::Response, 1).is_none());
@@ -196,7 +196,7 @@ async fn a_small_request_precedes_a_large_one_also_with_many_connections() {
     let all = accounts::<1000>();
     let (held, _watch) = (
         all[0].charge(Purpose::Response, BUDGET),
-        all[2].charge(Purpose::Stream, 1000),
+        all[2].charge(Purpose::LongLived, 1000),
     );
     let mut large = Box::pin(acquire(&all[1], MIB));
     let mut small = Box::pin(acquire(&all[2], MIB / 5));

@@ -20,7 +20,6 @@ use super::grpc_call::{
     GrpcCall, ResponseFuture, UnaryResponse, error_response, request_limit, zero_copy_response,
 };
 use crate::api::health::HealthHandler;
-use crate::api::lease::keep_alive;
 use crate::api::lock::LockCall;
 use crate::api::txn::{TxnReply, admit_list_bytes, admit_lists};
 use crate::api::{Services, etcd, pipeline};
@@ -31,7 +30,7 @@ use crate::gate::methods::{self, Access, Method, Row};
 use crate::gate::{Gate, ReplyFuture, erase_reply};
 use crate::memory::admission::{BodyKind, MessageLimit};
 use crate::memory::response_writer::trailers;
-use crate::memory::{Purpose, Reply};
+use crate::memory::{Purpose, Reply, Respond};
 
 /// Memory of a reflection stream, in bytes. tonic queues two file descriptors of up to about 32 KiB, and
 /// keeps a buffer for two more.
@@ -180,7 +179,12 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
         })
     });
     all.add(&methods::KEEP_ALIVE_STREAM, |services, call| {
-        call.streaming(move |requests, call| keep_alive::serve(services.clone(), requests, call))
+        call.streaming(move |requests, call| {
+            services
+                .leases
+                .clone()
+                .keep_alive_stream(services.gate.clone(), requests, call)
+        })
     });
     all.add(&methods::WATCH, |services, call| {
         call.encoded_streaming(|requests, call, permits| {
@@ -200,7 +204,7 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
         call.unary(|request, mut call| async move {
             // An endless call must not keep its permit.
             call.permit = None;
-            let observe = |request, call| LockCall::new(services.clone(), call).observe(request);
+            let observe = |request, call| LockCall::new(services.locks.clone(), call).observe(request);
             let handler = |request, call| observe(request, call).map_ok(TxnReply::<()>::Streamed);
             read(&services.gate, &methods::OBSERVE, request, call, handler).await
         })
@@ -208,7 +212,13 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
 
     all.add(&methods::PIPELINE, |services, call| {
         call.encoded_streaming(|requests, call, permits| {
-            std::future::ready(pipeline::serve(services, requests, call, permits))
+            std::future::ready(pipeline::serve(
+                services.gate.clone(),
+                services.kv.clone(),
+                requests,
+                call,
+                permits,
+            ))
         })
     });
     let standard = standard_services(services);
@@ -263,25 +273,25 @@ impl Registry {
     }
 
     /// Adds a unary method that the gate runs on this member with `handler`, or forwards.
-    fn add_unary<Q, A, F>(
+    fn add_unary<Q, R, F>(
         &mut self,
         method: &'static Method<Q>,
         handler: fn(Arc<Services>, Q, CallContext) -> F,
     ) where
         Q: RequestMessage,
-        A: prost::Message + Default + 'static,
-        F: Future<Output = Reply<A>> + Send + 'static,
+        R: Respond<Message: prost::Message + Default + 'static>,
+        F: Future<Output = Result<R, CallError>> + Send + 'static,
     {
         let handler = move |services, request: AnyMessage, call| {
             erase_reply(handler(services, request.downcast(), call))
         };
-        let serve = serve_unary(method, Arc::new(handler), AnyMessage::decode::<A>);
+        let serve = serve_unary(method, Arc::new(handler), AnyMessage::decode::<R::Message>);
         self.insert(&method.row, (method.access)(&Q::default()), serve);
     }
 
     fn insert(&mut self, row: &'static Row, access: Access, serve: Serve) {
         let services = self.services.clone();
-        let limit = request_limit(row.size, services.kv.value_bytes_max());
+        let limit = request_limit(row.size, services.kv.value_bytes_max);
         let handler = Arc::new(Handler {
             row,
             limit,
@@ -293,11 +303,11 @@ impl Registry {
     }
 
     /// Adds a unary method of locks or elections.
-    fn add_lock<Q, A, F>(&mut self, method: &'static Method<Q>, handler: fn(LockCall, Q) -> F)
+    fn add_lock<Q, R, F>(&mut self, method: &'static Method<Q>, handler: fn(LockCall, Q) -> F)
     where
         Q: RequestMessage,
-        A: prost::Message + 'static,
-        F: Future<Output = Reply<A>> + Send + 'static,
+        R: Respond<Message: prost::Message + 'static>,
+        F: Future<Output = Result<R, CallError>> + Send + 'static,
     {
         self.add(method, move |services, call| {
             call.unary(move |request, mut call| async move {
@@ -305,7 +315,7 @@ impl Registry {
                 let waits = (method.access)(&request) == Access::Watch;
                 tokio::select! {
                     biased;
-                    reply = handler(LockCall::new(services, call), request) => reply,
+                    reply = handler(LockCall::new(services.locks.clone(), call), request) => reply.map(R::into_admitted),
                     error = authorization.revoked(), if waits => Err(error),
                 }
             })
@@ -428,7 +438,7 @@ async fn serve_standard(
     let permit = if parts.uri.path().starts_with("/grpc.reflection.") {
         let permit = call
             .account
-            .acquire(Purpose::Stream, REFLECTION_BYTES, call.deadline);
+            .acquire(Purpose::LongLived, REFLECTION_BYTES, call.deadline);
         Some(permit.await?)
     } else {
         None

@@ -152,7 +152,7 @@ impl Router {
         self.open.get().is_some_and(|open| {
             let node = &open.services.node;
             open.since.elapsed() >= FIRST_LEADER_WAIT
-                || node.is_ready() && node.leader_info().leader.is_some()
+                || node.readiness.is_ready() && node.responder.leader_info().leader.is_some()
         })
     }
 

@@ -86,7 +86,7 @@ impl PeerRouter {
         };
         let in_flight = services.forwarded_calls.subscribe();
         // Before admission, in which the call would wait until this member has finished all others.
-        if let Err(status) = services.node.check_not_stopping() {
+        if let Err(status) = services.node.readiness.check_not_stopping() {
             return reject(status);
         }
         let response = self.clients.route(request, Origin::Member);

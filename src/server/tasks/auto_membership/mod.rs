@@ -160,7 +160,7 @@ impl AutoMembership {
 
     fn join_response(&self, added: &MemberInfo, others: &[&MemberInfo]) -> JoinResponse {
         JoinResponse {
-            cluster_id: self.node.local_header().cluster_id,
+            cluster_id: self.node.responder.local_header().cluster_id,
             node_id: added.id,
             other_peer_addrs: others.iter().map(|other| other.node.peer_addr.clone()).collect(),
         }
@@ -187,7 +187,7 @@ impl AutoMembership {
     fn check_options(&self, request: &JoinRequest) -> Result<(), String> {
         let leader = &self.node.name;
         // This member has another list than the first members if etcdctl has added it.
-        let first = Identity::config_hash_of(self.node.local_header().cluster_id);
+        let first = Identity::config_hash_of(self.node.responder.local_header().cluster_id);
         let has_same_config = |ours| [0, ours, first].contains(&request.config_hash);
         if !self.is_enabled {
             Err(format!(
@@ -204,7 +204,7 @@ impl AutoMembership {
     }
 
     fn check_cluster(&self, request: &JoinRequest) -> Result<(), String> {
-        let cluster_id = self.node.local_header().cluster_id;
+        let cluster_id = self.node.responder.local_header().cluster_id;
         if request.has_data && request.cluster_id == 0 {
             Err(format!(
                 "IDENTITY of this node is corrupt, and its data may not belong to cluster {cluster_id:016x}. \
@@ -269,6 +269,7 @@ impl AutoMembership {
         let has_corrupt_file = self.node.store.marks().is_corrupt();
         if let Some(corruption) = self
             .node
+            .readiness
             .corruption()
             .or(has_corrupt_file.then_some("see `kvctl status`"))
         {
@@ -331,7 +332,7 @@ impl AutoMembership {
     /// Promotes learners and removes surplus members while this node is the leader. Runs until the node
     /// stops.
     pub async fn run(self: Arc<Self>) {
-        while self.node.check_not_stopping().is_ok() {
+        while self.node.readiness.check_not_stopping().is_ok() {
             let is_leader = self.node.raft.metrics().role == ServerState::Leader;
             if is_leader && let Err(error) = self.step().await.and(self.remove_corrupt().await) {
                 tracing::warn!(

@@ -1,0 +1,280 @@
+//! Proposes the commands of all handlers, when there is space for them on the disk and in memory.
+
+mod key_holds;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use nezha_api::errors::{self, CallError};
+use nezha_api::etcd::AlarmType;
+use nezha_raft::{RaftHandle, WriteError};
+use nezha_store::txn::{CommandResult, Refusal};
+use nezha_store::{ApplyResult, PendingWrite, Store, WriteKind};
+use nezha_vlog::Command;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::time::{Instant, timeout_at};
+
+use crate::config::Config;
+use crate::gate::call_context::CallContext;
+use crate::gate::refusal::refusal_error;
+use crate::memory::{Limit, Slot};
+use crate::metrics::{PROPOSALS_FAILED, PROPOSALS_PENDING};
+use crate::node_state::Responder;
+use crate::space::{WriteController, WriteStallCause};
+use crate::watch::Hub;
+use key_holds::KeyHolds;
+
+/// Added to the size of each proposal, in bytes.
+const PROPOSAL_OVERHEAD_BYTES: u64 = 1 << 10;
+/// Maximum size of a small proposal, in bytes.
+const SMALL_PROPOSAL_BYTES: u32 = 64 << 10;
+/// Retry delay for clients if too many bytes are proposed.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
+/// Retry delay for clients during a write stall.
+const SPACE_RETRY_AFTER: Duration = Duration::from_secs(1);
+
+/// Passes commands to Raft.
+pub struct Proposer {
+    responder: Arc<Responder>,
+    store: Arc<Store>,
+    raft: RaftHandle,
+    write_controller: Arc<WriteController>,
+    #[cfg_attr(not(feature = "testing"), expect(dead_code, reason = "for a planted bug"))]
+    watch_hub: Arc<Hub>,
+    /// Maximum wait for disk space, or for earlier proposals.
+    admission_timeout: Duration,
+    values_bytes_max: u64,
+    /// Limits the bytes that are proposed and have no outcome yet. Clients cannot delay their release.
+    /// Small and large writes have one each, so that small ones do not wait behind large ones.
+    proposals: [Arc<Semaphore>; 2],
+    pub key_holds: KeyHolds,
+}
+
+fn write_kind(command: &Command) -> WriteKind {
+    if command.has_puts() {
+        WriteKind::Put
+    } else {
+        WriteKind::Delete
+    }
+}
+
+impl Proposer {
+    /// Creates the proposer of a node whose writes `write_controller` admits.
+    pub fn new(
+        config: &Config,
+        responder: Arc<Responder>,
+        store: Arc<Store>,
+        raft: RaftHandle,
+        write_controller: Arc<WriteController>,
+        watch_hub: Arc<Hub>,
+    ) -> Self {
+        Self {
+            responder,
+            store,
+            raft,
+            write_controller,
+            watch_hub,
+            admission_timeout: config.admission_timeout,
+            values_bytes_max: config.values_bytes_max,
+            proposals: [(); 2].map(|()| Arc::new(Semaphore::new(config.values_bytes_max as usize))),
+            key_holds: KeyHolds::default(),
+        }
+    }
+
+    /// Proposes `command` when there is disk space for it, and calls `done` with the result, or with an error
+    /// if there was no space in time. `done` runs on a task of Raft and must not block.
+    ///
+    /// The bytes of the call remain counted until the outcome is known, even if the caller has stopped
+    /// waiting. (I12)
+    pub async fn propose(
+        self: Arc<Self>,
+        command: Command,
+        call: CallContext,
+        done: impl FnOnce(Result<ApplyResult, CallError>) + Send + 'static,
+    ) {
+        let disk_space = match self.space_for(&command, &call).await {
+            Ok(pending) => pending,
+            Err(error) => return done(Err(error)),
+        };
+        let window = match self.admit_proposal(&command, &call).await {
+            Ok(window) => window,
+            Err(error) => return done(Err(error)),
+        };
+        if !call.holds_keys {
+            self.key_holds.wait(&command).await;
+        }
+        planted!("event-before-commit" => self.watch_hub.publish_early(&command));
+        let (raft, arrived) = (self.raft.clone(), call.arrived);
+        // Also keeps the account of a forwarded call open, so that canceled calls count toward its limits.
+        let permits = (call, disk_space, window);
+        PROPOSALS_PENDING.inc();
+        let respond = move |result: Result<ApplyResult, WriteError>| {
+            drop(permits);
+            PROPOSALS_PENDING.dec();
+            match &result {
+                Ok(Ok(result)) => self.responder.log_slow_write(arrived, result.log_index),
+                Ok(Err(_refusal)) => {}
+                Err(_) => PROPOSALS_FAILED.inc(),
+            }
+            done(result.map_err(|error| self.proposal_error(error)));
+        };
+        raft.propose(command, respond).await;
+    }
+
+    /// Waits until `call` may propose a command for which apply reads many keys. A range has a `cost` of 1.
+    /// Errors: TIMED_OUT.
+    pub async fn admit_range_write(&self, cost: usize, call: &mut CallContext) -> Result<(), CallError> {
+        let limits = call.user_limits(self.store.auth());
+        let slot = limits.acquire(Limit::RangeWrites, cost as u64);
+        call.range_write = Some(Arc::new(
+            call.wait_for("earlier writes of this connection or user", slot)
+                .await?,
+        ));
+        Ok(())
+    }
+
+    /// Waits until earlier proposals have left space for `command`. Errors: OVERLOADED.
+    async fn admit_proposal(
+        &self,
+        command: &Command,
+        call: &CallContext,
+    ) -> Result<(Slot, OwnedSemaphorePermit), CallError> {
+        let limit = self.values_bytes_max;
+        let bytes = (command.size() + PROPOSAL_OVERHEAD_BYTES).min(limit) as u32;
+        let own = &call.account.limits;
+        let shared = &self.proposals[usize::from(bytes > SMALL_PROPOSAL_BYTES)];
+        if let Some(own) = own.try_acquire(Limit::ProposedBytes, bytes.into())
+            && let Ok(shared) = shared.clone().try_acquire_many_owned(bytes)
+        {
+            return Ok((own, shared));
+        }
+        let permits = Box::pin(timeout_at(self.admission_deadline(call), async {
+            let own = own.acquire(Limit::ProposedBytes, bytes.into()).await;
+            Some((own, shared.clone().acquire_many_owned(bytes).await.ok()?))
+        }));
+        permits.await.ok().flatten().ok_or_else(|| {
+            let what = "too many bytes of writes wait for their commit";
+            errors::overloaded(&self.responder.name, what, RETRY_AFTER)
+        })
+    }
+
+    /// Proposes `command`, and waits for the result until the deadline of the call.
+    pub async fn write(
+        self: &Arc<Self>,
+        command: Command,
+        call: CallContext,
+    ) -> Result<CommandResult, CallError> {
+        self.write_then(command, call, |_| {})
+            .await?
+            .map_err(refusal_error)
+    }
+
+    /// Like [`Proposer::write`], but returns a refusal as it is. If the command takes effect, calls
+    /// `applied`, even if the caller has stopped waiting.
+    pub async fn write_then(
+        self: &Arc<Self>,
+        command: Command,
+        call: CallContext,
+        applied: impl FnOnce(&CommandResult) + Send + 'static,
+    ) -> Result<ApplyResult, CallError> {
+        let (tx, rx) = oneshot::channel();
+        let deadline = call.deadline;
+        let done = move |result| {
+            if let Ok(Ok(result)) = &result {
+                applied(result);
+            }
+            let _ = tx.send(result);
+        };
+        self.clone().propose(command, call, done).await;
+        match timeout_at(deadline, rx).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(_)) => Err(errors::outcome_unknown(&self.responder.name, "Raft stopped")),
+            Err(_) => Err(errors::outcome_unknown(
+                &self.responder.name,
+                "the deadline expired after the write was proposed",
+            )),
+        }
+    }
+
+    /// Converts an error of Raft to the error for the client.
+    fn proposal_error(&self, error: WriteError) -> CallError {
+        match error {
+            WriteError::NotLeader { leader } => self.responder.redirect(leader),
+            WriteError::Unknown { reason } => errors::outcome_unknown(&self.responder.name, &reason),
+        }
+    }
+
+    /// Returns the deadline of an admission wait that starts now (`--admission-timeout`).
+    fn admission_deadline(&self, call: &CallContext) -> Instant {
+        call.deadline.min(Instant::now() + self.admission_timeout)
+    }
+
+    /// Returns why a put would fail now: an import, a write stall or an alarm. A lack of space precedes
+    /// corruption, because health checks report corruption separately.
+    pub fn write_error(&self) -> Option<CallError> {
+        if self.store.is_importing() {
+            return Some(refusal_error(Refusal::Importing));
+        }
+        if let Some(cause) = self.write_controller.write_stall_cause() {
+            return Some(self.no_space(cause));
+        }
+        let alarms = self.store.alarms();
+        let alarm = [AlarmType::Nospace, AlarmType::Corrupt]
+            .into_iter()
+            .find(|alarm| alarms.has(*alarm))?;
+        Some(refusal_error(Refusal::Alarm(alarm)))
+    }
+
+    /// Whether writes are rejected now for lack of space.
+    pub fn lacks_space(&self) -> bool {
+        self.write_controller.write_stall_cause().is_some()
+    }
+
+    /// Waits until a write is not delayed or stopped for space.
+    ///
+    /// Errors: WRITE_STALLED or NO_SPACE (proposed=false) if this takes longer than the maximum wait for
+    /// admission; the error of an active alarm.
+    async fn space_for(&self, command: &Command, call: &CallContext) -> Result<PendingWrite, CallError> {
+        if command.has_puts() {
+            // Apply would refuse the write, but its values would still fill the log.
+            self.store.alarms().check(true).map_err(refusal_error)?;
+        }
+        let until = self.admission_deadline(call);
+        let admitted = self
+            .write_controller
+            .admit(command.size(), write_kind(command), until)
+            .await;
+        admitted.map_err(|cause| self.no_space(cause))
+    }
+
+    /// Whether a write can be proposed now without waiting for space.
+    pub fn has_space(&self, command: &Command) -> bool {
+        self.write_controller
+            .admits_now(command.size(), write_kind(command))
+    }
+
+    fn no_space(&self, cause: WriteStallCause) -> CallError {
+        let own = &self.responder.name;
+        match cause {
+            WriteStallCause::Disk {
+                free,
+                needed,
+                accepts_deletes,
+            } => {
+                let advice = if accepts_deletes {
+                    "free space there (reads and deletes still work)"
+                } else {
+                    "deletes do not fit either: remove other files from this disk, or enlarge it (reads \
+                     still work)"
+                };
+                errors::no_space(own, free, needed, advice)
+            }
+            WriteStallCause::Follower { name, free, needed } => {
+                let advice =
+                    "no majority has space for this put besides its reserve: free space on the followers";
+                errors::no_space(&name, free, needed, advice)
+            }
+            WriteStallCause::SpaceLimit(text) => errors::write_stalled(own, &text, SPACE_RETRY_AFTER),
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! The threads on which all handlers read value files and scan the index.
+
+use std::sync::Arc;
+
+use nezha_api::errors::{self, CallError};
+use nezha_store::Store;
+use tokio::sync::Semaphore;
+
+use crate::gate::call_context::CallContext;
+use crate::memory::Limit;
+use crate::node_state::Responder;
+
+/// Maximum number of threads in each pool; further reads wait in order.
+const THREADS_MAX: usize = 64;
+
+/// Runs reads on blocking threads.
+pub struct Readers {
+    responder: Arc<Responder>,
+    store: Arc<Store>,
+    /// The first read of each connection or user has the second pool, so that it waits behind few others.
+    pools: [Arc<Semaphore>; 2],
+}
+
+impl Readers {
+    pub fn new(responder: Arc<Responder>, store: Arc<Store>) -> Self {
+        let pools = [(); 2].map(|()| Arc::new(Semaphore::new(THREADS_MAX)));
+        Self {
+            responder,
+            store,
+            pools,
+        }
+    }
+
+    /// Runs `read` on a blocking thread, when one is free. Errors: TIMED_OUT.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        call: &CallContext,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, CallError> {
+        let slots = async {
+            let own = call
+                .user_limits(self.store.auth())
+                .acquire(Limit::Readers, 1)
+                .await;
+            let pool = self.pools[usize::from(own.is_only())].clone();
+            (own, pool.acquire_owned().await)
+        };
+        let slots = call.wait_for("a free reader thread", slots).await?;
+        let read = self.store.executor().spawn_blocking(move || {
+            let _slots = slots;
+            read()
+        });
+        read.await.map_err(|e| {
+            errors::internal(
+                &self.responder.name,
+                &format!("the reader thread failed: {e}"),
+                false,
+            )
+        })
+    }
+
+    /// Like [`Readers::run`], but ends at the deadline. `read` receives a function that returns true when the
+    /// caller no longer waits.
+    pub async fn run_cancelable<T: Send + 'static>(
+        &self,
+        call: &CallContext,
+        read: impl FnOnce(&dyn Fn() -> bool) -> T + Send + 'static,
+    ) -> Result<T, CallError> {
+        let caller = Arc::new(());
+        let waiting = Arc::downgrade(&caller);
+        let read = self.run(call, move || read(&|| waiting.strong_count() == 0));
+        call.wait_for("the keys to be read", read).await?
+    }
+}

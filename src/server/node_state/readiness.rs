@@ -1,0 +1,282 @@
+//! Decides whether this member may serve a call now. `gate/read_point.rs` has the waits of reads.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use nezha_api::errors::{self, CallError};
+use nezha_api::etcd;
+use nezha_raft::{RaftHandle, ReadError};
+use nezha_store::Store;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout_at};
+
+use super::responder::{LeaderInfo, Responder};
+use crate::metrics::LEADER_CHANGES;
+
+/// Minimum interval between updates of the leader, because the metrics of Raft change with each write.
+const LEADER_INTERVAL: Duration = Duration::from_millis(1);
+/// Maximum interval, because the loss of the leader does not change the metrics.
+const LEADER_INTERVAL_MAX: Duration = Duration::from_millis(50);
+/// Number of election timeouts without a leader after which the streams that require one end. With the time
+/// until the loss of the leader is noticed, this is at least three, as in etcd.
+const LEADERLESS_TIMEOUTS: u32 = 2;
+/// Maximum time for which a stale read or a progress notification waits for a revision that this member has
+/// returned.
+pub const REVISION_WAIT: Duration = Duration::from_secs(1);
+
+/// Error message of writes while the alarm CORRUPT is active.
+pub const CORRUPT_ALARM: &str = "the alarm CORRUPT is active, so all writes are rejected; compare the \
+                                 members with `kvctl check replicas`, then run `etcdctl alarm disarm`";
+
+/// Whether this member has started or is stopping, has a leader, and has applied what it has returned.
+pub struct Readiness {
+    pub(crate) responder: Arc<Responder>,
+    pub(crate) raft: RaftHandle,
+    pub(crate) store: Arc<Store>,
+    /// Whether this node has had no leader for [`LEADERLESS_TIMEOUTS`].
+    is_leaderless: watch::Sender<bool>,
+    election_timeout: Duration,
+    stopping: AtomicBool,
+    stopped: Notify,
+    ready: AtomicBool,
+    /// Highest revision that the leader had after a call that this node has forwarded.
+    leader_revision: AtomicU64,
+}
+
+impl Readiness {
+    pub(super) fn new(responder: Arc<Responder>, election_timeout: Duration) -> Self {
+        Self {
+            raft: responder.raft.clone(),
+            store: responder.store.clone(),
+            responder,
+            is_leaderless: watch::Sender::new(false),
+            election_timeout,
+            stopping: AtomicBool::new(false),
+            stopped: Notify::new(),
+            ready: AtomicBool::new(false),
+            leader_revision: AtomicU64::new(0),
+        }
+    }
+
+    /// Rejects all further requests.
+    pub fn stop_admission(&self) {
+        self.stopping.store(true, Ordering::Release);
+        self.stopped.notify_waiters();
+    }
+
+    /// Waits until a stream or a waiting call must end, and returns its error: this node is stopping, or has
+    /// lost the leader that the call requires.
+    pub async fn interrupted(&self, requires_leader: bool) -> CallError {
+        let stopped = self.stopped.notified();
+        if let Err(error) = self.check_not_stopping() {
+            return error;
+        }
+        let leaderless = async { drop(self.is_leaderless.subscribe().wait_for(|is_lost| *is_lost).await) };
+        tokio::select! {
+            biased;
+            () = stopped => errors::stopping(&self.responder.name),
+            () = leaderless, if requires_leader => self.responder.not_leader(),
+        }
+    }
+
+    /// Waits until this node has had no leader for longer than an election takes. Waits at least one election
+    /// timeout, so that calls that need no leader can finish.
+    pub async fn wait_leaderless(&self) {
+        tokio::time::sleep(self.election_timeout).await;
+        drop(self.is_leaderless.subscribe().wait_for(|is_lost| *is_lost).await);
+    }
+
+    /// Checks that this node has a leader or is about to have one, if a call requires that. Errors:
+    /// NO_LEADER.
+    pub fn check_leader(&self, requires_leader: bool) -> Result<(), CallError> {
+        if requires_leader && self.responder.leader.load().leader.is_none() && !self.raft.is_leader_changing()
+        {
+            return Err(self.responder.not_leader());
+        }
+        Ok(())
+    }
+
+    /// Records the revision in the response to a forwarded call.
+    pub fn record_leader_revision(&self, revision: u64) {
+        self.leader_revision.fetch_max(revision, Ordering::Relaxed);
+    }
+
+    /// Returns a revision that includes all writes that this node has acknowledged or returned, even if it
+    /// has forwarded them and not applied them yet. A watch that starts after it does not report a write that
+    /// its client has already completed.
+    pub fn known_revision(&self) -> u64 {
+        let leader_revision = self.leader_revision.load(Ordering::Relaxed);
+        leader_revision.max(self.store.index().revision())
+    }
+
+    /// Waits until this node has applied the [`Readiness::known_revision`]: for at most [`REVISION_WAIT`],
+    /// and at most half of the time until `deadline`. Returns the revision that it then has.
+    ///
+    /// Errors: STOPPING if Raft stops during the wait.
+    pub async fn wait_known_revision(&self, deadline: Instant) -> Result<u64, CallError> {
+        let (wanted, applied) = (
+            self.leader_revision.load(Ordering::Relaxed),
+            self.store.index().revision(),
+        );
+        if applied >= wanted {
+            return Ok(applied);
+        }
+        let limit = REVISION_WAIT.min(deadline.saturating_duration_since(Instant::now()) / 2);
+        let mut changes = self.raft.changes();
+        let wait = async {
+            while self.store.index().revision() < wanted {
+                changes
+                    .next()
+                    .await
+                    .map_err(|_| errors::stopping(&self.responder.name))?;
+            }
+            Ok(())
+        };
+        // Boxed, so that the future of other reads stays small.
+        match Box::pin(tokio::time::timeout(limit, wait)).await {
+            Ok(Err(error)) => Err(error),
+            Ok(Ok(())) | Err(_) => Ok(self.store.index().revision()),
+        }
+    }
+
+    /// Checks that a read of `revision` does not call it a future revision after this node has returned it.
+    /// Errors: TIMED_OUT.
+    pub fn check_applied(&self, revision: u64) -> Result<(), CallError> {
+        let returned = self.leader_revision.load(Ordering::Relaxed);
+        if (1..=returned).contains(&revision) && revision > self.store.index().revision() {
+            let what = format!("this member to apply revision {revision}");
+            return Err(errors::timed_out(&self.responder.name, &what));
+        }
+        Ok(())
+    }
+
+    /// Allows local reads, because this node has replayed its log.
+    pub fn set_ready(&self) {
+        self.ready.store(true, Ordering::Release);
+    }
+
+    /// Whether this node accepts requests and local reads.
+    pub fn is_ready(&self) -> bool {
+        self.was_ready() && !self.stopping.load(Ordering::Acquire)
+    }
+
+    /// Whether this node has caught up since its start. It may be stopping now.
+    pub fn was_ready(&self) -> bool {
+        self.ready.load(Ordering::Acquire)
+    }
+
+    /// Checks that this node accepts requests. Errors: STOPPING (proposed=false).
+    pub fn check_not_stopping(&self) -> Result<(), CallError> {
+        if self.stopping.load(Ordering::Acquire) {
+            Err(errors::stopping(&self.responder.name))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Checks that this node accepts local reads. Errors: STOPPING; NOT_READY while it replays its log.
+    pub fn check_local_read(&self) -> Result<(), CallError> {
+        self.check_not_stopping()?;
+        if self.ready.load(Ordering::Acquire) {
+            Ok(())
+        } else {
+            Err(errors::not_ready(
+                &self.responder.name,
+                "still replaying the Raft log",
+            ))
+        }
+    }
+
+    /// Describes the corruption that this member has found. Monitoring needs no client certificate, so the
+    /// text contains neither keys nor files.
+    ///
+    /// Corrupt segments do not count: one lost value would otherwise make all members unready.
+    pub fn corruption(&self) -> Option<&'static str> {
+        let marks = self.store.marks();
+        if marks.is_minority() {
+            Some("keys differ from those of the majority, see `kvctl status`")
+        } else if marks.difference().is_some() {
+            Some(
+                "the members have different keys, and no majority shows which are correct, see `kvctl \
+                 status`",
+            )
+        } else if marks.has_corrupt_index() {
+            Some("the index is corrupt, see `kvctl status`")
+        } else {
+            let alarms = self.store.alarms();
+            alarms.has(etcd::AlarmType::Corrupt).then_some(CORRUPT_ALARM)
+        }
+    }
+
+    /// Checks that no majority has other keys than this node. Errors: NOT_READY.
+    pub fn check_not_minority(&self) -> Result<(), CallError> {
+        if self.store.is_minority() {
+            return Err(self
+                .responder
+                .with_leader(errors::in_minority(&self.responder.name)));
+        }
+        Ok(())
+    }
+
+    /// Waits until a majority confirms that this member is the leader, for a read of state that only the
+    /// leader has. Errors: as [`Readiness::as_leader`].
+    pub async fn confirm_leader(&self, deadline: Instant) -> Result<(), CallError> {
+        self.check_not_minority()?;
+        self.as_leader(deadline, self.raft.confirm_leader()).await
+    }
+
+    /// Runs an operation that confirms the leadership. Errors: NOT_LEADER, NO_LEADER, TIMED_OUT, STOPPING.
+    pub async fn as_leader<T>(
+        &self,
+        deadline: Instant,
+        operation: impl Future<Output = Result<T, ReadError>>,
+    ) -> Result<T, CallError> {
+        match timeout_at(deadline, operation).await {
+            Ok(result) => result.map_err(|error| self.responder.read_error(&error)),
+            Err(_) => Err(errors::timed_out(
+                &self.responder.name,
+                "a majority to confirm the leader",
+            )),
+        }
+    }
+
+    /// Updates the leader from the metrics of Raft. Returns the reason when Raft has stopped.
+    pub async fn follow_raft(&self) -> String {
+        let mut changes = self.raft.changes();
+        let mut last_leader = None;
+        let mut had_leader = Instant::now();
+        loop {
+            let metrics = self.raft.metrics();
+            self.raft.track_commits();
+            let info = LeaderInfo::from(&metrics);
+            if info.leader.is_some() {
+                had_leader = Instant::now();
+            }
+            let is_leaderless = had_leader.elapsed() > LEADERLESS_TIMEOUTS * self.election_timeout;
+            if is_leaderless != *self.is_leaderless.borrow() {
+                self.is_leaderless.send_replace(is_leaderless);
+            }
+            if info != **self.responder.leader.load() {
+                if info.leader != self.responder.leader.load().leader {
+                    match &info.leader {
+                        Some(leader) => {
+                            if last_leader.replace(leader.id) != Some(leader.id) {
+                                LEADER_CHANGES.inc();
+                            }
+                            tracing::info!(term = info.term, leader = leader.id, "leader changed");
+                        }
+                        None => tracing::warn!(term = info.term, "no leader"),
+                    }
+                }
+                self.responder.leader.store(Arc::new(info));
+            }
+            if let Some(reason) = metrics.stopped {
+                return reason;
+            }
+            tokio::time::sleep(LEADER_INTERVAL).await;
+            // Both the timeout and a change lead to the next iteration.
+            drop(tokio::time::timeout(LEADER_INTERVAL_MAX, changes.next()).await);
+        }
+    }
+}

@@ -1,0 +1,202 @@
+//! Reads the keys and values of a large range in pieces, for scans, large ranges and `RangeStream`.
+//!
+//! A cursor needs a thread only while it reads a piece. Memory: [`BATCH_KEYS_MAX`] index entries, and a
+//! [`ValueReader`], which reads values ahead, but none beyond the limits of a scan.
+
+use std::collections::VecDeque;
+use std::ops::{Bound, ControlFlow};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use nezha_api::etcd::KeyValue;
+
+use super::super_version::SuperVersion;
+use super::value_reader::{ValueReader, ValueRow};
+use crate::error::StoreError;
+use crate::history::HistoryReader;
+use crate::index::{IndexEntry, IndexError, IndexView, ScanRange, ValueLocation};
+
+/// Maximum number of keys that one seek in the index returns.
+const BATCH_KEYS_MAX: usize = 2048;
+/// The same for the bytes of these keys and of their inline values.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// Upper bound of the bytes that a message adds to a key and its value.
+const ROW_OVERHEAD_BYTES: u64 = 64;
+
+type BorrowedView<'a> = Box<dyn IndexView + 'a>;
+
+self_cell::self_cell!(
+    /// A view of an index together with the SuperVersion that it borrows, so that it can move to another
+    /// thread.
+    pub struct PinnedView {
+        owner: Arc<SuperVersion>,
+        #[covariant]
+        dependent: BorrowedView,
+    }
+);
+
+impl PinnedView {
+    /// Pins the current state of the index of `super_version`.
+    pub fn of(super_version: Arc<SuperVersion>) -> Result<Self, IndexError> {
+        Self::try_new(super_version, |super_version| super_version.index().view())
+    }
+
+    /// Returns the view.
+    pub fn view(&self) -> &dyn IndexView {
+        self.borrow_dependent().as_ref()
+    }
+
+    /// Returns the files of the view.
+    pub fn super_version(&self) -> &Arc<SuperVersion> {
+        self.borrow_owner()
+    }
+}
+
+/// The keys that a scan has not taken from the index yet.
+pub struct KeyScan {
+    /// The state that is read.
+    pub view: Arc<PinnedView>,
+    /// A revision of this state.
+    pub revision: u64,
+    /// The remaining range.
+    pub range: ScanRange,
+    /// Maximum number of further rows.
+    pub rows_left: u64,
+    /// The scan ends when its further keys and values have reached this size.
+    pub bytes_left: u64,
+}
+
+/// What follows a piece.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Rest {
+    /// More rows. The value of the first one has this length.
+    Rows(u64),
+    /// A limit of the scan is reached, and more rows exist.
+    BeyondLimit,
+    /// The range has ended.
+    Nothing,
+}
+
+/// A position in a range of keys.
+pub struct Cursor {
+    /// Keys whose values were not requested yet.
+    keys: VecDeque<(Bytes, IndexEntry)>,
+    /// `None` if `keys` has all remaining ones.
+    scan: Option<KeyScan>,
+    /// `None` if the rows have no values.
+    values: Option<ValueReader>,
+    end: Rest,
+}
+
+impl Cursor {
+    /// Creates a cursor over known keys. It reads their values from `values`, unless this is `None`.
+    pub fn over(keys: Vec<(Bytes, IndexEntry)>, values: Option<Arc<SuperVersion>>) -> Self {
+        Self {
+            keys: keys.into(),
+            scan: None,
+            values: values.map(ValueReader::new),
+            end: Rest::Nothing,
+        }
+    }
+
+    /// Creates a cursor that scans the index.
+    pub fn scan(scan: KeyScan, keys_only: bool) -> Self {
+        let values = (!keys_only).then(|| scan.view.super_version().clone());
+        Self {
+            scan: Some(scan),
+            ..Self::over(Vec::new(), values)
+        }
+    }
+
+    /// Passes the next rows to `add` while they fit into `bytes_max` together, and at least one.
+    ///
+    /// Errors: as [`ValueReader::pop`]; `Canceled`. Blocking.
+    pub fn read_piece(
+        &mut self,
+        bytes_max: u64,
+        is_canceled: &dyn Fn() -> bool,
+        mut add: impl FnMut(KeyValue),
+    ) -> Result<Rest, StoreError> {
+        let mut bytes = 0;
+        while let Some((key_len, value_len)) = self.peek(is_canceled)? {
+            let is_first = bytes == 0;
+            bytes += key_len + value_len + ROW_OVERHEAD_BYTES;
+            if bytes > bytes_max && !is_first {
+                return Ok(Rest::Rows(value_len));
+            }
+            let row = match &mut self.values {
+                Some(values) => values.pop()?.map(ValueRow::into_key_value),
+                None => self
+                    .keys
+                    .pop_front()
+                    .map(|(key, entry)| entry.key_value(key, Bytes::new())),
+            };
+            add(row.expect("the row was peeked"));
+        }
+        Ok(self.end)
+    }
+
+    /// Returns what follows, so that the caller can reserve memory for a long value. Blocking.
+    pub fn rest(&mut self, is_canceled: &dyn Fn() -> bool) -> Result<Rest, StoreError> {
+        Ok(self
+            .peek(is_canceled)?
+            .map_or(self.end, |(_, value_len)| Rest::Rows(value_len)))
+    }
+
+    /// Returns the lengths of the next key and of its value.
+    fn peek(&mut self, is_canceled: &dyn Fn() -> bool) -> Result<Option<(u64, u64)>, IndexError> {
+        let lengths = |(key, entry): (&Bytes, &IndexEntry)| (key.len() as u64, entry.value_len() as u64);
+        loop {
+            if let Some(row) = self.values.as_mut().and_then(ValueReader::peek) {
+                return Ok(Some(lengths(row)));
+            }
+            if self.keys.is_empty() {
+                self.scan_batch(is_canceled)?;
+            }
+            let Some(values) = &mut self.values else {
+                return Ok(self.keys.front().map(|(key, _)| (key.len() as u64, 0)));
+            };
+            let Some((key, entry)) = self.keys.pop_front() else {
+                values.submit();
+                return Ok(values.peek().map(lengths));
+            };
+            values.push(key, entry);
+        }
+    }
+
+    /// Takes the next keys of the scan from the index.
+    fn scan_batch(&mut self, is_canceled: &dyn Fn() -> bool) -> Result<(), IndexError> {
+        let Some(mut scan) = self.scan.take() else {
+            return Ok(());
+        };
+        let (mut held_bytes, mut next) = (0, None);
+        let mut visit = |key: Bytes, entry: IndexEntry| {
+            if scan.rows_left == 0 || scan.bytes_left == 0 {
+                self.end = Rest::BeyondLimit;
+                return ControlFlow::Break(());
+            }
+            if self.keys.len() == BATCH_KEYS_MAX || held_bytes >= BATCH_BYTES_MAX {
+                next = Some(key);
+                return ControlFlow::Break(());
+            }
+            let value_len = self.values.as_ref().map_or(0, |_| entry.value_len());
+            scan.rows_left -= 1;
+            scan.bytes_left = scan.bytes_left.saturating_sub((key.len() + value_len) as u64);
+            held_bytes += key.len();
+            if let ValueLocation::Inline(value) = &entry.location {
+                held_bytes += value.len();
+            }
+            self.keys.push_back((key, entry));
+            ControlFlow::Continue(())
+        };
+        let mut reader = HistoryReader::new(scan.view.view()).cancelable(is_canceled);
+        reader.scan(&scan.range, scan.revision, &mut visit)?;
+        drop(reader);
+        if let Some(next) = next {
+            let ScanRange { start, end, reverse } = &mut scan.range;
+            *(if *reverse { end } else { start }) = Bound::Included(next);
+            self.scan = Some(scan);
+        }
+        Ok(())
+    }
+}
