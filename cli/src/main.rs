@@ -21,8 +21,7 @@ use nezha_support::signals;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind};
 
-use args::{Cli, Command};
-use cmd::{admin, auth, data};
+use cmd::{Cli, Command, admin, auth, data};
 use context::{Context, Progress};
 use error::{CliError, Exit};
 

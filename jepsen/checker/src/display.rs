@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-use super::{Finding, Report, Verdict};
 use crate::history::{Call, Expected, Found, LeaseStep, Operation, Outcome, Response, Stamp, TxnKey};
+use crate::report::{Finding, Report, Verdict};
 
 /// Largest width of a cell.
 const CELL_MAX: usize = 72;

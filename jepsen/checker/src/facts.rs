@@ -3,7 +3,6 @@
 use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::timeline::{Effect, Loose, Seen, Timeline};
-use crate::checks::{transactions, watches};
 use crate::history::{Call, History, Operation, Outcome, Response, Stamp, Watch};
 
 /// Facts about a history.
@@ -116,6 +115,68 @@ pub(super) fn proven(operation: &Operation, claims: bool) -> u64 {
     stamps.max().unwrap_or(0).max(own)
 }
 
+/// Keys and new values of a call, except for those with a lease.
+pub(super) fn writes(call: &Call) -> Vec<(&str, Option<&str>)> {
+    match call {
+        Call::Txn { keys } => {
+            let puts = keys.iter().filter(|key| key.value.is_some());
+            puts.map(|key| (key.key.as_str(), key.value.as_deref())).collect()
+        }
+        _ => Vec::from_iter(
+            call.key()
+                .filter(|_| call.mutates())
+                .map(|key| (key, call.value())),
+        ),
+    }
+}
+
+/// Returns position and revision of each put or transaction without a response for which a watch has received
+/// an event.
+fn resolve_by_watches(operations: &[Operation], watches: &[Watch]) -> Vec<(usize, u64)> {
+    let mut writers = FxHashMap::default();
+    for (position, operation) in operations.iter().enumerate() {
+        if operation.is_open() {
+            writers.extend(writes(&operation.call).into_iter().map(|write| (write, position)));
+        }
+    }
+    let events = watches.iter().flat_map(Watch::events);
+    let observed = events.flat_map(|event| {
+        let versions = event.put.iter().chain(&event.previous);
+        versions.map(|version| (event.key.as_str(), version))
+    });
+    observed
+        .filter_map(|(key, version)| {
+            let writer = writers.get(&(key, Some(version.value.as_str())))?;
+            Some((*writer, version.stamp?.revision))
+        })
+        .collect()
+}
+
+/// Returns the revisions of transactions without a response whose writes were read.
+fn resolve_by_transactions(operations: &[Operation]) -> FxHashMap<usize, u64> {
+    let mut writers: FxHashMap<&str, usize> = FxHashMap::default();
+    for (position, operation) in operations.iter().enumerate() {
+        if let Call::Txn { keys } = &operation.call
+            && operation.is_open()
+        {
+            let values = keys.iter().filter_map(|key| key.value.as_deref());
+            writers.extend(values.map(|value| (value, position)));
+        }
+    }
+    let mut resolved = FxHashMap::default();
+    for operation in operations {
+        let Some(Response::Txn { found, .. }) = response(operation) else {
+            continue;
+        };
+        for found in found.iter().flatten() {
+            if let (Some(writer), Some(stamp)) = (writers.get(found.value.as_str()), found.stamp) {
+                resolved.entry(*writer).or_insert(stamp.revision);
+            }
+        }
+    }
+    resolved
+}
+
 impl<'a> Facts<'a> {
     /// Collects the facts about `history`.
     pub(super) fn of(history: &'a History) -> Facts<'a> {
@@ -193,7 +254,7 @@ impl<'a> Facts<'a> {
     /// Finds the revisions of operations without a response whose effect was seen.
     fn resolve(&mut self, watches: &[Watch]) {
         self.taken = self.operations.iter().filter_map(written).collect();
-        self.resolved = transactions::resolve(self.operations);
+        self.resolved = resolve_by_transactions(self.operations);
         for line in &mut self.lines {
             let mut writers: FxHashMap<&str, Vec<usize>> = FxHashMap::default();
             for position in &line.mutations {
@@ -216,7 +277,7 @@ impl<'a> Facts<'a> {
                 }
             }
         }
-        for (position, revision) in watches::resolve(self.operations, watches) {
+        for (position, revision) in resolve_by_watches(self.operations, watches) {
             self.resolved.entry(position).or_insert(revision);
         }
         self.taken.extend(self.resolved.values());

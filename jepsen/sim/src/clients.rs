@@ -1,44 +1,23 @@
 //! Clients that run the workloads of the fault harness over the simulated network.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use nezha_jepsen::run::finals::{self, Extent};
 use nezha_jepsen::run::load::{Load, Plan};
 use nezha_jepsen::run::watchers::Watchers;
 use nezha_jepsen::workload::{Recorder, Workload};
-use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 
 use crate::checks::{many_leases, revisions};
-use crate::env::host::{Host, client_addr};
-use crate::env::net::dialer;
+use crate::env::host::Host;
+use crate::env::net::{client_addr, dialer};
+use crate::signals::Signals;
 
 /// Interval at which the signals are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-
-/// Signals between the simulation and its clients.
-#[derive(Default)]
-pub struct Signals {
-    /// Clients must stop.
-    pub stop: AtomicBool,
-    /// Clients have stopped.
-    pub stopped: AtomicBool,
-    /// Clients must read everything.
-    pub read: AtomicBool,
-    /// Members to read from.
-    pub members: Mutex<Vec<String>>,
-    /// The final reads are complete.
-    pub done: AtomicBool,
-    /// Failed reads, stalled watches, and other violations that the clients have found.
-    pub violations: Mutex<Vec<String>>,
-    /// Number of pairs of revisions that were compared.
-    pub compared_revisions: AtomicU64,
-    /// Number of renewals of the client with many leases.
-    pub renewals: AtomicU64,
-}
 
 /// Parameters of the clients.
 pub struct Clients {

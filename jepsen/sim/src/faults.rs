@@ -6,10 +6,10 @@ use std::time::Duration;
 use nezha_vlog::fs::InjectedError;
 use rand::RngExt;
 
-use crate::env::host::{Bootstrap, CrashKind, client_addr};
-use crate::env::net;
+use crate::env::host::Bootstrap;
+use crate::env::net::{self, client_addr};
 use crate::operator::Request;
-use crate::plan::{self, Fault, Target};
+use crate::plan::{self, CrashKind, Fault, Target};
 use crate::runner::{Runner, Scheduled};
 
 /// Free bytes of a full disk.

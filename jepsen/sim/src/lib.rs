@@ -15,6 +15,7 @@ mod ordinary_day;
 pub mod plan;
 pub mod run;
 mod runner;
+mod signals;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;

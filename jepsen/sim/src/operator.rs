@@ -9,8 +9,7 @@ use nezha_client::{Client, ClientError, ClientOptions, MemberRef};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::sleep;
 
-use crate::env::host::{client_addr, peer_addr};
-use crate::env::net::dialer;
+use crate::env::net::{client_addr, dialer, peer_addr};
 use crate::plan::AdminCall;
 
 /// Attempts of a membership change, and the pause between them.

@@ -13,8 +13,6 @@ use crate::runner::Runner;
 
 /// Time that each message between two members takes: they are 10 ms apart.
 const LATENCY: Duration = Duration::from_millis(5);
-/// Age at which all members compact a revision.
-pub const RETENTION: Duration = Duration::from_secs(3);
 /// Time limit until a revision is compacted.
 const COMPACTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time between the last fault and the end of the load.

@@ -11,7 +11,23 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
-use crate::env::host::{CrashKind, PowerCutPoint};
+/// What a crash ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CrashKind {
+    /// Only the process: the page cache survives.
+    Kill,
+    /// The machine: unsynced data is randomly lost, torn or kept.
+    PowerCut,
+}
+
+/// Disk operation at which the power is cut.
+#[derive(Clone, Copy, Debug)]
+pub enum PowerCutPoint {
+    /// An operation of this kind, after so many others of the kind.
+    Operation(FsOperation, u64),
+    /// An operation on a path that contains this text, after so many others.
+    Path(&'static str, u64),
+}
 
 /// Kind of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]

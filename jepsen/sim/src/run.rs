@@ -16,12 +16,14 @@ use rand::{RngExt, SeedableRng};
 use sha2::{Digest, Sha256};
 
 use crate::checks::invariants::{Invariants, Subject};
-use crate::clients::{Clients, Signals};
-use crate::env::host::{Bootstrap, Host, client_addr};
+use crate::clients::Clients;
+use crate::env::host::{Bootstrap, Host};
+use crate::env::net::client_addr;
 use crate::operator::{self, OperatorQueue};
 use crate::ordinary_day;
 use crate::plan::{self, Schedule};
 use crate::runner::{Runner, record_panics};
+use crate::signals::Signals;
 
 pub use crate::runner::{RunOptions, RunResult};
 

@@ -14,10 +14,10 @@ use sha2::{Digest, Sha256};
 use turmoil::Sim;
 
 use crate::checks::invariants::{Invariants, Subject};
-use crate::env::host::{Bootstrap, CrashKind, Host, PowerCutPoint, ProcessExit, Running};
+use crate::env::host::{Bootstrap, Host, ProcessExit, Running};
 use crate::env::net;
 use crate::operator::OperatorQueue;
-use crate::plan::{self, PlannedFault, Schedule};
+use crate::plan::{self, CrashKind, PlannedFault, PowerCutPoint, Schedule};
 
 /// Steps between two checks of the invariants.
 const CHECK_STEPS: u64 = 10;

@@ -59,7 +59,7 @@ pub struct AttendOptions {
 ///
 /// Errors: invalid options and commands; clients that do not stop.
 pub fn attend(options: &AttendOptions) -> Result<()> {
-    let runtime = super::runtime()?;
+    let runtime = super::load::runtime()?;
     let mut workloads = workload::named(&options.workload).map_err(anyhow::Error::msg)?;
     let mut session = Session {
         options,

@@ -243,7 +243,7 @@ fn start_and_read(cluster: &mut Cluster) -> Result<Vec<Row>> {
     cluster.wait_serving(TIMEOUT)?;
     let endpoints = cluster.endpoints();
     cluster.network().inside(|| {
-        super::runtime()?.block_on(async {
+        super::load::runtime()?.block_on(async {
             let connection = Connection::pinned(&endpoints[0], TIMEOUT, &tls::dialer())?;
             // Leases may have expired since the start. The restore has compacted all older revisions.
             let options = ClientOptions {

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 
 use super::bugs::{self, Recipe};
-use super::{RunOutcome, RunResult, pick, run};
+use super::options::pick;
+use super::{RunOutcome, RunResult, run};
 
 /// Duration of the faults in the first run; each further run is longer.
 const FIRST_SECONDS: u64 = 12;

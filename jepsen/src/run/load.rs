@@ -146,3 +146,12 @@ pub fn collector(endpoints: &[String], dialer: &Dialer) -> Result<Collector> {
         endpoints: Arc::new(endpoints.to_vec()),
     })
 }
+
+/// Creates the runtime of the clients.
+pub fn runtime() -> Result<tokio::runtime::Runtime> {
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .context("cannot create a runtime")
+}

@@ -26,20 +26,18 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
-use rand::SeedableRng;
-use rand::rngs::StdRng;
-use rand::seq::SliceRandom;
+use nezha_checker::history::History;
+use nezha_checker::{CORRUPTING_FAULTS, Finding};
 
 use crate::cluster::wall_clock::WallClock;
 use crate::cluster::{Cluster, Spec, tls};
 use crate::nemesis::{ApiClient, ExternalCluster, LocalCluster, Schedule};
 use crate::report::{self, LogFile, RunOutcome};
-use crate::workload::{self, Recorder, Workload};
+use crate::workload::{self, Recorder};
 use backup::Backup;
-use nezha_checker::history::History;
-use nezha_checker::{CORRUPTING_FAULTS, Finding};
+use load::runtime;
 use progress::Console;
-use stage::PhaseResults;
+use stage::{PhaseResults, RunContext};
 
 /// Time limit until a new cluster serves requests.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -59,16 +57,6 @@ pub struct RunResult {
     pub seconds: f64,
     /// Outcome, seed and counts, as text.
     pub summary: String,
-}
-
-/// Shared state of all phases of a run.
-struct RunContext<'a> {
-    options: &'a Options,
-    seed: u64,
-    schedule: Schedule,
-    workloads: Vec<Arc<dyn Workload>>,
-    recorder: Arc<Recorder>,
-    console: Console,
 }
 
 /// Runs once.
@@ -95,14 +83,6 @@ pub fn run(options: &Options) -> Result<RunResult> {
     context.console.say(&context.schedule.to_string());
     let results = play(&context, &dir)?;
     conclude(&context, &dir, started, started_unix_ms, results)
-}
-
-/// Keeps `count` items, chosen with the seed; `None` keeps all.
-fn pick<T>(items: &mut Vec<T>, count: Option<usize>, seed: u64) {
-    if let Some(count) = count {
-        items.shuffle(&mut StdRng::seed_from_u64(seed));
-        items.truncate(count);
-    }
 }
 
 fn create_run_dir(root: &Path, started_unix_ms: u64, seed: u64) -> Result<PathBuf> {
@@ -189,14 +169,6 @@ fn play(context: &RunContext<'_>, dir: &Path) -> Result<PhaseResults> {
         let results = stage.join();
         results.unwrap_or_else(|_| Err(anyhow::anyhow!("the run panicked; see above")))
     })
-}
-
-fn runtime() -> Result<tokio::runtime::Runtime> {
-    tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()
-        .context("cannot create a runtime")
 }
 
 /// Reports corruption in the logs of the members, unless a fault may have caused it. Clients do not notice a

@@ -2,9 +2,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
-use super::pick;
 use crate::nemesis::{FaultGroup, FaultKind};
 use crate::workload;
 
@@ -92,6 +92,14 @@ fn nodes(text: &str) -> Result<usize, String> {
 pub fn kvd(given: Option<&PathBuf>) -> PathBuf {
     let default = || std::env::current_exe().unwrap_or_default().with_file_name("kvd");
     given.cloned().unwrap_or_else(default)
+}
+
+/// Keeps `count` items, chosen with the seed; `None` keeps all.
+pub fn pick<T>(items: &mut Vec<T>, count: Option<usize>, seed: u64) {
+    if let Some(count) = count {
+        items.shuffle(&mut StdRng::seed_from_u64(seed));
+        items.truncate(count);
+    }
 }
 
 /// Adds the option `name` unless `options` has it.

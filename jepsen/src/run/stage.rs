@@ -1,25 +1,39 @@
 //! Phases of a run with a running cluster: load, faults, repair, final reads.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use anyhow::Result;
+use nezha_checker::Finding;
 use tokio::runtime::Handle;
 
 use super::converge::{self, BOUND};
+use super::finals;
 use super::load::{self, Load};
+use super::options::Options;
+use super::progress::Console;
 use super::replicas::{self, Replicas};
 use super::watchers::Watchers;
-use super::{RunContext, finals};
 use crate::cluster::tls;
-use crate::nemesis::{Api, Executor, TargetCluster};
-use nezha_checker::Finding;
+use crate::nemesis::{Api, Executor, Schedule, TargetCluster};
+use crate::workload::{Recorder, Workload};
 
 /// Load without faults at the start.
 const FAULT_FREE_START: Duration = Duration::from_secs(3);
 /// Load after the repair, so that its results are tested too.
 const LOAD_AFTER_REPAIR: Duration = Duration::from_secs(3);
+
+/// Shared state of all phases of a run.
+pub struct RunContext<'a> {
+    pub options: &'a Options,
+    pub seed: u64,
+    pub schedule: Schedule,
+    pub workloads: Vec<Arc<dyn Workload>>,
+    pub recorder: Arc<Recorder>,
+    pub console: Console,
+}
 
 /// Results besides the history.
 #[derive(Debug, Default)]

@@ -6,6 +6,7 @@
 mod churn;
 pub mod client;
 mod counter;
+mod definition;
 mod large;
 mod lease;
 pub mod probe;
@@ -18,47 +19,13 @@ pub mod value;
 mod watcher;
 
 use std::sync::Arc;
-use std::time::Duration;
-
-use futures::future::BoxFuture;
-use nezha_checker::history::TxnKey;
 
 pub use client::recorder::{Counts, Recorder};
 pub use client::{Client, Collector, Parts};
+pub use definition::{FinalRead, Workload};
 pub use lease::Lease;
 pub use scan::Scan;
 pub use watcher::Watcher;
-
-/// A workload.
-pub trait Workload: Send + Sync {
-    /// Name of the workload and prefix of its keys.
-    fn name(&self) -> &'static str;
-
-    /// Short description.
-    fn about(&self) -> &'static str;
-
-    /// Relative number of clients in a mixed run.
-    fn share(&self) -> usize;
-
-    /// Runs one client until [`Client::turn`] returns false.
-    fn run<'a>(&'a self, client: &'a mut Client) -> BoxFuture<'a, ()>;
-
-    /// How the final reads check all keys of the workload.
-    fn final_read(&self) -> FinalRead {
-        FinalRead::Scan
-    }
-}
-
-/// Final read of all keys of a workload, after all faults are repaired.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FinalRead {
-    /// A scan.
-    Scan,
-    /// A transaction that reads these keys.
-    Txn(Vec<TxnKey>),
-    /// All keys must be deleted at most this long after the clients have stopped.
-    Expired(Duration),
-}
 
 /// Returns start and end of the keys of a workload.
 pub fn key_range(workload: &str) -> (String, String) {

@@ -1,4 +1,5 @@
-//! Goal: `src/` has no import cycles. Inside a subfolder, only the halves of one type may import each other.
+//! Goal: `src/`, `cli/` and `jepsen/` have no import cycles. Inside a subfolder, only the halves of one type
+//! may import each other.
 //!
 //! Method: each folder has a graph whose nodes are its files and subfolders. A node that defines a type and
 //! the nodes with inherent `impl` blocks of it are the *halves* of that type. They count as one node, except
@@ -80,7 +81,7 @@ fn nodes(tree: &Tree, from: &str, to: &str) -> Option<(String, String, String)> 
     Some((from[..depth].concat(), from[depth].clone(), to[depth].clone()))
 }
 
-fn cycles(tree: &Tree, root: &'static str) -> Vec<String> {
+fn cycles(tree: &Tree, root: &str) -> Vec<String> {
     let modules = Modules::parse(tree, root);
     let mut folders: BTreeMap<String, Folder> = BTreeMap::new();
     for (name, module) in &modules.0 {
@@ -107,11 +108,20 @@ fn cycles(tree: &Tree, root: &'static str) -> Vec<String> {
 }
 
 #[test]
-fn src_has_no_import_cycles() {
+fn the_crates_have_no_import_cycles() {
     let tree = tree::repository();
-    let found = ["src/kvd/", "src/server/", "src/raft/", "src/store/"]
-        .map(|root| cycles(&tree, root))
-        .concat();
+    let roots = tree.keys().filter_map(|file| {
+        let root = file.strip_suffix("lib.rs").or(file.strip_suffix("main.rs"))?;
+        ["src/", "cli/src/", "jepsen/"]
+            .iter()
+            .any(|top| root.starts_with(top) && !root.contains("/tests/"))
+            .then_some(root)
+    });
+    let found = Vec::from_iter(
+        BTreeSet::from_iter(roots)
+            .into_iter()
+            .flat_map(|root| cycles(&tree, root)),
+    );
     assert!(found.is_empty(), "{} cycles:\n{}", found.len(), found.join("\n"));
 }
 

@@ -1,4 +1,4 @@
-//! Parses the modules of `src/` without their tests, and resolves paths to the files that define the items.
+//! Parses the modules of a crate without their tests, and resolves paths to the files that define the items.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,7 +27,7 @@ pub struct Module {
 }
 
 /// All modules, by their path from the root of the crate, and the folder of this root.
-pub struct Modules(pub BTreeMap<ItemPath, Module>, &'static str);
+pub struct Modules(pub BTreeMap<ItemPath, Module>, String);
 
 /// A module, and the name of an item in it unless the path names the module itself.
 type Resolved = (ItemPath, Option<String>);
@@ -36,10 +36,11 @@ type Resolved = (ItemPath, Option<String>);
 const DEPTH_MAX: usize = 12;
 
 impl Modules {
-    /// Follows the `mod` items from `lib.rs` in the folder `root`.
-    pub fn parse(tree: &Tree, root: &'static str) -> Modules {
-        let mut modules = Modules(BTreeMap::new(), root);
-        modules.add_file(tree, &[], &format!("{root}lib.rs"));
+    /// Follows the `mod` items from `lib.rs` or `main.rs` in the folder `root`.
+    pub fn parse(tree: &Tree, root: &str) -> Modules {
+        let mut modules = Modules(BTreeMap::new(), root.into());
+        let file = Some(format!("{root}lib.rs")).filter(|file| tree.contains_key(file));
+        modules.add_file(tree, &[], &file.unwrap_or(format!("{root}main.rs")));
         modules
     }
 
@@ -152,6 +153,9 @@ fn requires_test(meta: &Meta) -> bool {
         Meta::List(list) if list.path.is_ident("cfg") || list.path.is_ident("all") => list
             .parse_args_with(Punctuated::<Meta, Token![,]>::parse_terminated)
             .is_ok_and(|conditions| conditions.iter().any(requires_test)),
+        Meta::NameValue(pair) => matches!(
+        &pair.value, syn::Expr::Lit(syn::ExprLit { lit: syn::Lit::Str(name), .. }) if name.value() == "testing"
+        ),
         _ => meta.path().is_ident("test"),
     }
 }

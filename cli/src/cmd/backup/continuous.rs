@@ -15,9 +15,9 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::clock::{Jumps, with_log_time};
+use super::progress::print_event;
 use super::snapshot::Transfer;
-use super::source::{Candidate, Member, Source, retry};
-use super::{RETRY_DELAY, print_event};
+use super::source::{Candidate, Member, RETRY_DELAY, Source, retry};
 use crate::context::Context;
 use crate::error::{CliError, Exit};
 use crate::output::format_bytes;

@@ -5,7 +5,7 @@ use nezha_backup::{Catalog, Item, JUMP_MS, Target};
 use nezha_support::time::format_time;
 use serde::Serialize;
 
-use super::ByteProgress;
+use super::progress::ByteProgress;
 use crate::args::Format;
 use crate::context::Context;
 use crate::error::{CliError, Exit};

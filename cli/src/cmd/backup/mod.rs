@@ -3,19 +3,17 @@
 mod clock;
 mod continuous;
 mod inspect;
+mod progress;
 mod snapshot;
 mod source;
 
-use std::time::{Duration, Instant, SystemTime};
-
 use clap::{Args, Subcommand};
-use indicatif::ProgressBar;
 use nezha_backup::Target;
 use rustix::fs::Mode;
 
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::{cluster_id, format_bytes, progress_bar, show};
+use crate::output::{cluster_id, show};
 
 pub const EXAMPLES: &str = "\
 A backup contains all values and password hashes, without encryption. save and run need the role root.
@@ -28,10 +26,6 @@ Examples:
 
 To restore a backup, start all members with empty data directories and `kvd --restore-from TARGET`.
 The restored cluster has a new id, and writes to the same target only after `kvctl backup adopt TARGET`.";
-
-/// Pause after an error.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Commands of `kvctl backup`.
 #[derive(Debug, Subcommand)]
@@ -91,38 +85,4 @@ async fn adopt(context: &Context, target: &Target) -> Result<(), CliError> {
     let json = serde_json::json!({ "cluster_id": id, "previous_cluster_id": previous });
     let text = format!("{target} now belongs to cluster {id}, which has {keys} keys at revision {revision}");
     show(context, &json, &text)
-}
-
-/// Prints an event with its time to stderr.
-fn print_event(event: impl std::fmt::Display) {
-    nezha_support::errln!("{} {event}", humantime::format_rfc3339_seconds(SystemTime::now()));
-}
-
-/// A progress bar on a terminal, and otherwise a line in each [`PROGRESS_INTERVAL`].
-struct ByteProgress {
-    bar: ProgressBar,
-    action: &'static str,
-    estimated_bytes: u64,
-    printed_at: Instant,
-}
-
-impl ByteProgress {
-    fn new(context: &Context, action: &'static str, estimated_bytes: u64) -> ByteProgress {
-        let template = "{bar:30} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left";
-        ByteProgress {
-            bar: progress_bar(context, template, estimated_bytes),
-            action,
-            estimated_bytes,
-            printed_at: Instant::now(),
-        }
-    }
-
-    fn set(&mut self, bytes: u64) {
-        self.bar.set_position(bytes);
-        if self.bar.is_hidden() && self.printed_at.elapsed() >= PROGRESS_INTERVAL {
-            self.printed_at = Instant::now();
-            let [done, total] = [bytes, self.estimated_bytes].map(format_bytes);
-            print_event(format!("{}: {done} of about {total}", self.action));
-        }
-    }
 }

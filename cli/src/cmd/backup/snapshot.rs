@@ -6,8 +6,8 @@ use nezha_client::ClientError;
 use nezha_support::time::format_time;
 use tokio::time::Instant;
 
+use super::progress::{ByteProgress, print_event};
 use super::source::{Member, Source, retry};
-use super::{ByteProgress, print_event};
 use crate::context::{Context, TIMEOUT};
 use crate::error::{CliError, Exit};
 use crate::output::{cluster_id, format_bytes, show};

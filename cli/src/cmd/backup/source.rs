@@ -9,9 +9,10 @@ use nezha_backup::IndexHash;
 use nezha_client::{Client, ClientError, ClientOptions, EndpointFailure, FailureKind};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::RETRY_DELAY;
 use crate::context::Context;
 
+/// Pause after an error.
+pub const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Timeout of a call with a small response.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of a call that may return the largest value. Pings detect a lost member much sooner.

@@ -1,7 +1,7 @@
 //! Reported corruption: a violation, unless an injected fault explains it.
 
 use crate::history::{Canceled, Fault, History, Outcome};
-use crate::{Findings, Options};
+use crate::report::{Findings, Options};
 
 /// Part of the error message of kvd for corrupt data.
 const CORRUPT: &str = " is corrupt at offset ";

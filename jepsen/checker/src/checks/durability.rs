@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use crate::cover::Scan;
 use crate::facts::{Facts, changed_nothing, found, response, written};
 use crate::history::{Call, Operation, Outcome, Response};
+use crate::report::{Findings, Options};
 use crate::timeline::Timeline;
-use crate::{Findings, Options};
 
 /// Possible final values of a key.
 #[derive(Debug, Default)]

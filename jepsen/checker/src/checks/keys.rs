@@ -13,10 +13,10 @@ use crate::cover::Scan;
 use crate::facts::{Facts, response, written};
 use crate::history::{Call, Expected, Operation, Outcome, Response, Stamp};
 use crate::models::{Register, RegisterOp, Text, TextOp, UNSEEN, ValueId, When};
+use crate::report::{Findings, Options, Report};
 use crate::shrink::shrink;
 use crate::timeline::Timeline;
 use crate::wgl::{Budget, Model, Search, Span, search};
-use crate::{Findings, Options, Report};
 
 pub(crate) fn check(facts: &Facts<'_>, options: &Options, until: Instant, report: &mut Report) {
     let mut findings = Findings::new("keys", options);

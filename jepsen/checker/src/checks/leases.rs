@@ -5,7 +5,7 @@ use rustc_hash::FxHashMap;
 
 use crate::facts::response;
 use crate::history::{Call, Operation, Response};
-use crate::{Findings, Options};
+use crate::report::{Findings, Options};
 
 pub(crate) fn check(operations: &[Operation], options: &Options) -> Findings {
     let mut findings = Findings::new("leases", options);

@@ -5,8 +5,8 @@ use rustc_hash::FxHashMap;
 
 use crate::facts::{Facts, Floor, proven, response};
 use crate::history::{Response, Stamp};
+use crate::report::{Findings, Options};
 use crate::timeline::{Seen, Timeline};
-use crate::{Findings, Options};
 
 pub(crate) fn check(facts: &Facts<'_>, options: &Options) -> Findings {
     let mut findings = Findings::new("revisions", options);

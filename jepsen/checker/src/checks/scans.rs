@@ -5,8 +5,8 @@
 use super::witness::explain;
 use crate::cover::{self, Scan};
 use crate::facts::{Facts, written};
+use crate::report::{Findings, Options};
 use crate::timeline::{RevisionRange, Seen, Timeline};
-use crate::{Findings, Options};
 
 pub(crate) fn check(facts: &Facts<'_>, options: &Options) -> Findings {
     let mut findings = Findings::new("scans", options);

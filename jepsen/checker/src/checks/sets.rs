@@ -4,8 +4,8 @@
 use crate::cover::Scan;
 use crate::facts::{Facts, response};
 use crate::history::{Call, Expected, Operation, Outcome, Response};
+use crate::report::{Findings, Options};
 use crate::timeline::Timeline;
-use crate::{Findings, Options};
 
 /// Observations of an element.
 #[derive(Clone, Copy, Debug)]

@@ -9,7 +9,7 @@ use rustc_hash::FxHashMap;
 
 use crate::facts::{Facts, response, written};
 use crate::history::{Call, Found, Operation, Response, TxnKey};
-use crate::{Findings, Options};
+use crate::report::{Findings, Options};
 
 /// The last write of a key.
 #[derive(Clone, Copy, Debug)]
@@ -17,31 +17,6 @@ struct Last<'a> {
     value: &'a str,
     revision: u64,
     operation: usize,
-}
-
-/// Returns the revisions of transactions without a response whose writes were read.
-pub(crate) fn resolve(operations: &[Operation]) -> FxHashMap<usize, u64> {
-    let mut writers: FxHashMap<&str, usize> = FxHashMap::default();
-    for (position, operation) in operations.iter().enumerate() {
-        if let Call::Txn { keys } = &operation.call
-            && operation.is_open()
-        {
-            let values = keys.iter().filter_map(|key| key.value.as_deref());
-            writers.extend(values.map(|value| (value, position)));
-        }
-    }
-    let mut resolved = FxHashMap::default();
-    for operation in operations {
-        let Some(Response::Txn { found, .. }) = response(operation) else {
-            continue;
-        };
-        for found in found.iter().flatten() {
-            if let (Some(writer), Some(stamp)) = (writers.get(found.value.as_str()), found.stamp) {
-                resolved.entry(*writer).or_insert(stamp.revision);
-            }
-        }
-    }
-    resolved
 }
 
 pub(crate) fn check(facts: &Facts<'_>, options: &Options) -> Findings {

@@ -11,8 +11,8 @@ use rustc_hash::FxHashMap;
 use crate::cover::{self, Scan};
 use crate::facts::{Facts, before, response, written};
 use crate::history::{Call, Expected, Operation, Outcome, Response};
+use crate::report::{Findings, Options};
 use crate::timeline::{RevisionRange, Seen, Timeline};
-use crate::{Findings, Options};
 
 /// The highest revision so far, and the operation that proves it.
 #[derive(Clone, Copy, Debug, Default)]

@@ -11,8 +11,8 @@ use nezha_api::etcd::{LeaseGrantRequest, LeaseKeepAliveRequest};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tonic::transport::Channel;
 
-use crate::clients::Signals;
 use crate::env::net::channel_to_machine;
+use crate::signals::Signals;
 
 /// With one round trip between the members for each renewal, a round would take twice the TTL.
 const LEASES: i64 = 2_000;

@@ -22,9 +22,9 @@ use tokio::time::{sleep, timeout};
 use tonic::Streaming;
 use tonic::transport::Channel;
 
-use crate::clients::Signals;
 use crate::env::host::Host;
 use crate::env::net::channel_to_machine;
+use crate::signals::Signals;
 
 /// No workload writes this key, so its deletes change nothing that the checkers would have to know.
 const KEY: &str = "absent";

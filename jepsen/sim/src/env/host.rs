@@ -9,7 +9,7 @@ use nezha::{Config, NodeParts, Options};
 use nezha_store::Store;
 use nezha_store::index::MapEngine;
 use nezha_vlog::format::segment_path;
-use nezha_vlog::fs::{CrashFs, FsOperation};
+use nezha_vlog::fs::CrashFs;
 use nezha_vlog::inspect::{self, Item};
 use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
@@ -17,14 +17,9 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::Notify;
 
-use super::net;
+use super::net::{self, CLIENT_PORT, PEER_PORT, client_addr, peer_addr};
 use crate::env::executor::Executor;
-use crate::ordinary_day;
-use crate::plan::Schedule;
-
-/// Client port of every machine.
-pub const CLIENT_PORT: u16 = 7379;
-const PEER_PORT: u16 = 7380;
+use crate::plan::{CrashKind, PowerCutPoint, Schedule};
 
 /// Small, so that segments fill, gc runs and lagging members need snapshots within seconds.
 const SEGMENT_BYTES: u64 = 1 << 20;
@@ -40,6 +35,9 @@ const WATCH_CACHE_BITS: std::ops::RangeInclusive<u32> = 12..=22;
 /// Interval of progress notifications, drawn at each start.
 const WATCH_PROGRESS_MILLIS: std::ops::Range<u64> = 50..2_000;
 
+/// Age at which all members compact a revision on an ordinary day.
+pub const RETENTION: Duration = Duration::from_secs(3);
+
 /// Limit of the log's entry cache.
 pub const CACHE_BYTES: u64 = 1 << 20;
 
@@ -49,24 +47,6 @@ const FAST_ONE_IN: u32 = 2;
 const FAST_PER_MILLE: std::ops::RangeInclusive<u32> = 10..=1_000;
 /// Interval at which a fast clock is advanced.
 const CLOCK_STEP: Duration = Duration::from_millis(4);
-
-/// What a crash ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CrashKind {
-    /// Only the process: the page cache survives.
-    Kill,
-    /// The machine: unsynced data is randomly lost, torn or kept.
-    PowerCut,
-}
-
-/// Disk operation at which the power is cut.
-#[derive(Clone, Copy, Debug)]
-pub enum PowerCutPoint {
-    /// An operation of this kind, after so many others of the kind.
-    Operation(FsOperation, u64),
-    /// An operation on a path that contains this text, after so many others.
-    Path(&'static str, u64),
-}
 
 /// Storage and Raft of a running node, for checks.
 #[derive(Clone)]
@@ -119,16 +99,6 @@ pub enum Bootstrap {
     Initial(Vec<String>),
     /// Added to a running cluster with these members.
     Joiner(Vec<String>),
-}
-
-/// `host:port` of a machine for clients.
-pub fn client_addr(name: &str) -> String {
-    format!("{name}:{CLIENT_PORT}")
-}
-
-/// `host:port` of a machine for other members.
-pub fn peer_addr(name: &str) -> String {
-    format!("{name}:{PEER_PORT}")
 }
 
 impl Host {
@@ -208,7 +178,7 @@ impl Host {
             bytes_max: Some(1 << rng.random_range(16..23)),
             // Compactions by the number of revisions are five minutes apart, which is longer than a run.
             retention: if self.schedule == Schedule::OrdinaryDay {
-                Retention::Period(ordinary_day::RETENTION)
+                Retention::Period(RETENTION)
             } else if rng.random_ratio(1, 3) {
                 Retention::Unlimited
             } else {

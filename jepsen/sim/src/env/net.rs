@@ -16,7 +16,10 @@ use tokio::sync::mpsc;
 use tonic::transport::{Channel, Endpoint, Error, Uri};
 use turmoil::net::{TcpListener, TcpStream};
 
-use crate::env::host::client_addr;
+/// Client port of every machine.
+pub const CLIENT_PORT: u16 = 7379;
+/// Peer port of every machine.
+pub const PEER_PORT: u16 = 7380;
 
 /// Connections that were made and not yet accepted.
 const BACKLOG: usize = 64;
@@ -102,4 +105,14 @@ impl SimulatedNetwork for Turmoil {
         }
         .boxed()
     }
+}
+
+/// `host:port` of a machine for clients.
+pub fn client_addr(name: &str) -> String {
+    format!("{name}:{CLIENT_PORT}")
+}
+
+/// `host:port` of a machine for other members.
+pub fn peer_addr(name: &str) -> String {
+    format!("{name}:{PEER_PORT}")
 }

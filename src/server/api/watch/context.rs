@@ -5,18 +5,22 @@ use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use nezha_api::errors::CallError;
+use nezha_api::errors::{self, CallError};
 use nezha_store::Store;
 use tokio::time::sleep;
 
 use crate::gate::Gate;
+use crate::gate::call_context::CallContext;
 use crate::memory::{Account, Permit, Purpose};
 use crate::node_state::{Readiness, Responder};
 use crate::platform::Mutex;
-use crate::watch::Hub;
+use crate::watch::{Hub, Watcher};
 
 /// Events from the cache count for a stream if it needs longer to send them, because the cache may drop them.
 const SLOW_AFTER: Duration = Duration::from_secs(1);
+
+/// Memory of a watcher with the task of its call, in bytes.
+const WATCHER_BYTES: u64 = 4 << 10;
 
 /// Serves watches.
 pub struct WatchHandler {
@@ -31,6 +35,33 @@ pub struct WatchHandler {
 }
 
 impl WatchHandler {
+    /// Creates the watcher of a call that waits for changes. The call keeps the permit until it ends. The
+    /// permit includes `extra_bytes`.
+    ///
+    /// Errors: OVERLOADED.
+    pub async fn open(&self, call: &CallContext, extra_bytes: usize) -> Result<(Watcher, Permit), CallError> {
+        let permit = call
+            .account
+            .acquire(
+                Purpose::LongLived,
+                WATCHER_BYTES + extra_bytes as u64,
+                call.deadline,
+            )
+            .await?;
+        let group = call.account.id.number;
+        Ok((Watcher::new(self.watch_hub.clone(), group).await, permit))
+    }
+
+    /// Waits until a call must end, and returns its error: as [`Readiness::interrupted`], or this member is
+    /// in the minority.
+    pub async fn interrupted(&self, call: &CallContext) -> CallError {
+        tokio::select! {
+            biased;
+            error = self.readiness.interrupted(call.requires_leader) => error,
+            () = self.store.wait_minority() => errors::in_minority(&self.responder.name),
+        }
+    }
+
     /// Runs while a stream sends a cached revision of `bytes`. The slow streams each count an equal part.
     pub(super) async fn count_if_slow(&self, revision: u64, bytes: u64, permit: &Permit) -> Infallible {
         let own_bytes = permit.bytes();

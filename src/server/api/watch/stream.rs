@@ -2,17 +2,19 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use futures::stream::select_all;
+use futures::stream::{FuturesUnordered, select_all};
 use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::watch_create_request::FilterType;
 use nezha_api::etcd::watch_request::RequestUnion;
 use nezha_api::etcd::{WatchCreateRequest, WatchRequest, WatchResponse};
 use prost::Message;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
-use tonic::{Code, Status};
+use tonic::body::Body;
+use tonic::{Code, Status, Streaming};
 
 use super::context::{EventMemory, WatchHandler};
 use crate::api::etcd;
@@ -23,6 +25,7 @@ use crate::gate::methods::WATCH;
 use crate::memory::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
 use crate::memory::{Account, Count, Counted, Permit, Purpose, UNCOUNTED_BYTES_MAX};
 use crate::node_state::{REVISION_WAIT, Responder};
+use crate::platform::isolate;
 use crate::watch::{EncodedEvent, EventReader, KeyRange, ReadError, Update, Watch, WatchId, Watcher};
 
 /// Id in responses that belong to no single watch.
@@ -77,7 +80,40 @@ struct DueProgress {
     until: Instant,
 }
 
-pub(super) struct WatchStream<'a> {
+impl WatchHandler {
+    /// Starts a watch stream, and returns the body of its response.
+    ///
+    /// Errors: those of the gate, and OVERLOADED.
+    pub async fn watch(
+        self: Arc<Self>,
+        requests: Streaming<WatchRequest>,
+        mut call: CallContext,
+    ) -> Result<Body, CallError> {
+        self.gate
+            .admit(WATCH.with(&WatchRequest::default()), &mut call)
+            .await?;
+        let (watcher, permit) = self.open(&call, 0).await?;
+        let (mut writer, body) = ResponseWriter::new(call.account.clone());
+        tokio::spawn(isolate(async move {
+            let closed = writer.closed();
+            let stream = WatchStream::new(&self, &call, watcher, &mut writer);
+            // Polled only after it has woken this task, and not for each event.
+            let mut interrupted = FuturesUnordered::from_iter([self.interrupted(&call)]);
+            let error = tokio::select! {
+                biased;
+                Some(error) = interrupted.next() => error,
+                error = closed => error,
+                Err(error) = stream.run(requests) => error,
+            };
+            // After a reset, clients watch again from their last revision.
+            writer.finish(etcd::stream_status(&call, error)).await;
+            drop(permit);
+        }));
+        Ok(body)
+    }
+}
+
+struct WatchStream<'a> {
     handler: &'a WatchHandler,
     call: &'a CallContext,
     account: &'a Account,

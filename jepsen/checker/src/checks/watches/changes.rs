@@ -5,9 +5,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rustc_hash::FxHashMap;
 
-use super::{Violation, violation};
-use crate::facts::{Facts, found, written};
-use crate::history::{Call, Found, LeaseStep, Operation, Outcome, Stamp, Watch};
+use crate::facts::{Facts, found, writes, written};
+use crate::history::{Call, Found, LeaseStep, Operation, Outcome, Stamp};
+
+/// The first violation of a watch, and the write that shows it.
+pub(super) struct Violation {
+    pub(super) text: String,
+    pub(super) operation: Option<usize>,
+}
+
+pub(super) fn violation(guarantee: &str, text: String, operation: Option<usize>) -> Result<(), Violation> {
+    let text = format!("{guarantee}: {text}");
+    Err(Violation { text, operation })
+}
 
 /// A put or a delete of one key.
 #[derive(Clone, Copy, Debug)]
@@ -28,43 +38,6 @@ pub(super) struct Changes<'a> {
     /// Number of puts (true) and deletes (false) of each key that may exist at an unknown revision: deletes
     /// without a response, and the put and the expiry of a key with a lease.
     unplaced: FxHashMap<(&'a str, bool), usize>,
-}
-
-/// Keys and new values of a call, except for those with a lease.
-pub(super) fn writes(call: &Call) -> Vec<(&str, Option<&str>)> {
-    match call {
-        Call::Txn { keys } => {
-            let puts = keys.iter().filter(|key| key.value.is_some());
-            puts.map(|key| (key.key.as_str(), key.value.as_deref())).collect()
-        }
-        _ => Vec::from_iter(
-            call.key()
-                .filter(|_| call.mutates())
-                .map(|key| (key, call.value())),
-        ),
-    }
-}
-
-/// Returns position and revision of each put or transaction without a response for which a watch has received
-/// an event.
-pub(crate) fn resolve(operations: &[Operation], watches: &[Watch]) -> Vec<(usize, u64)> {
-    let mut writers = FxHashMap::default();
-    for (position, operation) in operations.iter().enumerate() {
-        if operation.is_open() {
-            writers.extend(writes(&operation.call).into_iter().map(|write| (write, position)));
-        }
-    }
-    let events = watches.iter().flat_map(Watch::events);
-    let observed = events.flat_map(|event| {
-        let versions = event.put.iter().chain(&event.previous);
-        versions.map(|version| (event.key.as_str(), version))
-    });
-    observed
-        .filter_map(|(key, version)| {
-            let writer = writers.get(&(key, Some(version.value.as_str())))?;
-            Some((*writer, version.stamp?.revision))
-        })
-        .collect()
 }
 
 impl<'a> Changes<'a> {

@@ -26,21 +26,8 @@ use rustc_hash::FxHashSet;
 
 use crate::facts::Facts;
 use crate::history::{Canceled, Event, Stamp, Update, Watch};
-use crate::{Findings, Options, Report};
-use changes::{Changes, describe};
-
-pub(crate) use changes::resolve;
-
-/// The first violation of a watch, and the write that shows it.
-struct Violation {
-    text: String,
-    operation: Option<usize>,
-}
-
-fn violation(guarantee: &str, text: String, operation: Option<usize>) -> Result<(), Violation> {
-    let text = format!("{guarantee}: {text}");
-    Err(Violation { text, operation })
-}
+use crate::report::{Findings, Options, Report};
+use changes::{Changes, Violation, describe, violation};
 
 pub(crate) fn check<'a>(facts: &Facts<'a>, watches: &'a [Watch], options: &Options) -> Findings {
     let mut findings = Findings::new("watches", options);

@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use super::changes::{Changes, describe, writes};
+use super::changes::{Changes, describe};
 use super::observe;
-use crate::facts::Facts;
+use crate::facts::{Facts, writes};
 use crate::history::{History, Row};
-use crate::{Finding, Findings, Options};
+use crate::report::{Finding, Findings, Options};
 
 /// Compares `rows`, all keys of a store that was restored to `revision`, with the responses and events in
 /// `history`. A write without a response or an event may have any revision that no other write has.

@@ -1,11 +1,11 @@
 //! Goal: correct watches and restores pass, and each violated guarantee is found. Method: one small history,
 //! and changes of it.
 
-use crate::Options;
 use crate::history::{
     Call, Canceled, Event, Filter, Found, History, LeaseStep, Operation, Outcome, Response, Row, Stamp,
     TxnKey, Update, Watch,
 };
+use crate::report::Options;
 
 fn found(value: &str, created: u64, revision: u64, version: u64) -> Option<Found> {
     Some(Found {
