@@ -26,7 +26,6 @@ const EXAMPLES: &str = "\
 Examples:
   nezha-jepsen run --seconds 300                    all faults and workloads for five minutes
   nezha-jepsen run --only kill,partition --nodes 5 --seed 7
-  nezha-jepsen run --endpoints 10.0.0.1:7379,10.0.0.2:7379 --only api
   nezha-jepsen check target/jepsen/run-*/history.jsonl
   nezha-jepsen bugs --only skip-crc
   nezha-jepsen list";

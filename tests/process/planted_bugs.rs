@@ -4,6 +4,9 @@
 //! nezha-vlog) cover `vote-unordered`. The scenarios of `auto_membership.rs`, `auth/` and `backup/` run once,
 //! and without a bug in their own tests.
 
+use nezha_jepsen::cluster::programs::planted_kvd;
+use nezha_jepsen::cluster::{Cluster, block_on};
+
 use crate::api::reads::stale_gets_at_a_slow_follower;
 use crate::auth::random_requests::compare_with_model;
 use crate::auth::replicated_users::snapshot_has_users;
@@ -13,10 +16,8 @@ use crate::backup::restore::cancels_old_watch;
 use crate::durability::flush_order::fault_after_cut;
 use crate::durability::sync_trace::early_acknowledgements;
 use crate::durability::uncommitted::visible_uncommitted;
-use crate::harness::cluster::Cluster;
 use crate::harness::membership::describe;
-use crate::harness::process::planted_kvd;
-use crate::harness::{block_on, random};
+use crate::harness::random;
 use crate::integrity::corruption::{self, Conduct};
 use crate::membership::auto_membership::{self, FIVE, FOUR};
 

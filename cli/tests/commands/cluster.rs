@@ -213,7 +213,7 @@ fn change(node: &Kvd, args: &[&str]) -> Output {
 
 #[test]
 fn a_member_is_added_promoted_made_the_leader_and_removed() {
-    let (first, mut second) = (Kvd::start(), Kvd::stopped());
+    let (first, second) = (Kvd::start(), Kvd::stopped());
     let command = format!(
         "kvd --name n2 --join {} --data-dir DIR --listen-client {} --listen-peer {}",
         first.peer, second.endpoint, second.peer
@@ -222,12 +222,11 @@ fn a_member_is_added_promoted_made_the_leader_and_removed() {
         "member add n2 --peer-addr {} --client-addr {} --timeout 60s",
         second.peer, second.endpoint
     );
-    let add = std::thread::scope(|scope| {
+    let (_process, add) = std::thread::scope(|scope| {
         let adding = scope.spawn(|| first.run(&Vec::from_iter(line.split(' '))));
         // A node that starts before it is added exits.
         while !adding.is_finished() && !first.run(&["member", "list"]).text().contains("n2") {}
-        second.execute(&command);
-        adding.join().unwrap()
+        (second.execute(&command), adding.join().unwrap())
     });
     assert_eq!(add.code, Some(0), "{add:?}");
     let added = format!("n2 is added as a learner with id 2; start it with:\n  {command}\n");

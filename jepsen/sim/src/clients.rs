@@ -53,6 +53,7 @@ impl Clients {
         let names: Vec<String> = self.hosts.iter().map(|host| host.name.clone()).collect();
         let endpoints: Vec<String> = names.iter().map(|name| client_addr(name)).collect();
         let plan = Plan {
+            roaming: None,
             seed: self.seed,
             names: &names,
             endpoints: &endpoints,

@@ -24,10 +24,10 @@ pub fn certificates() -> Option<&'static ClusterCertificates> {
     CERTIFICATES.get()
 }
 
-/// Returns the options of kvd for the member `name` at `host`; `--insecure` without TLS.
+/// Returns the options of kvd for the member `name` at `host`; none without TLS.
 pub fn node_options(name: &str, host: &str) -> Result<Vec<String>> {
     let Some(certificates) = certificates() else {
-        return Ok(vec!["--insecure".to_owned()]);
+        return Ok(Vec::new());
     };
     Ok(certificates.node_options(name, host)?)
 }

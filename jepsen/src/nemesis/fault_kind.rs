@@ -70,7 +70,7 @@ pub enum FaultGroup {
     Disk,
     /// Membership changes.
     Membership,
-    /// Calls of the API, which also work on external clusters.
+    /// Calls of the API.
     Api,
 }
 

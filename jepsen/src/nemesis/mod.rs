@@ -21,7 +21,7 @@ mod undo;
 pub use executor::{Executor, NemesisReport};
 pub use fault_kind::{FaultGroup, FaultKind};
 pub use inject::OF_THE_LEADER;
-pub use real::{ApiClient, ExternalCluster, LocalCluster};
+pub use real::{ApiClient, LocalCluster};
 pub use schedule::{
     BurstFault, Maintenance, Parameters, PartitionShape, PlannedFault, PowerCut, Schedule, Stalled, Syscalls,
     Target,

@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use tokio::runtime::Handle;
 
 use super::target_cluster::{Api, Exit, Refused, Side, TargetCluster};
-use crate::cluster::{Cluster, tls};
+use crate::cluster::{IsolatedCluster, tls};
 use crate::neighbour::{Attack, Neighbour};
 
 /// Timeout of an API call.
@@ -19,18 +19,10 @@ const STATUS_PATIENCE: Duration = Duration::from_millis(500);
 
 /// A cluster that the harness has started.
 pub struct LocalCluster {
-    cluster: Cluster,
+    cluster: IsolatedCluster,
     /// A member that was added but not promoted yet.
     learner: Option<usize>,
     neighbour: Option<Neighbour>,
-}
-
-/// A cluster that the harness has not started.
-pub struct ExternalCluster {
-    /// Names of the members.
-    pub names: Vec<String>,
-    /// Client addresses of the members.
-    pub endpoints: Vec<String>,
 }
 
 /// API calls through the Rust client.
@@ -42,7 +34,7 @@ pub struct ApiClient {
 
 impl LocalCluster {
     /// Wraps the cluster.
-    pub fn new(cluster: Cluster) -> LocalCluster {
+    pub fn new(cluster: IsolatedCluster) -> LocalCluster {
         LocalCluster {
             cluster,
             learner: None,
@@ -51,7 +43,7 @@ impl LocalCluster {
     }
 
     /// The cluster.
-    pub fn cluster(&self) -> &Cluster {
+    pub fn cluster(&self) -> &IsolatedCluster {
         &self.cluster
     }
 }
@@ -233,16 +225,6 @@ impl TargetCluster for LocalCluster {
 
     fn remove(&mut self, member: usize) -> Result<()> {
         self.cluster.remove(member)
-    }
-}
-
-impl TargetCluster for ExternalCluster {
-    fn names(&self) -> Vec<String> {
-        self.names.clone()
-    }
-
-    fn endpoints(&self) -> Vec<String> {
-        self.endpoints.clone()
     }
 }
 

@@ -2,13 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 
 pub use crate::cluster::{Exit, Refused, Side};
 use crate::neighbour::Attack;
 
-/// A cluster into which faults are injected. Positions of members are stable. The default methods are those
-/// of an external cluster, which supports only calls of its API.
+/// A cluster into which faults are injected. Positions of members are stable.
 pub trait TargetCluster: Send {
     /// Names by position, including removed members.
     fn names(&self) -> Vec<String>;
@@ -25,136 +24,76 @@ pub trait TargetCluster: Send {
     }
 
     /// Whether the process of the member runs or is paused.
-    fn is_running(&mut self, _member: usize) -> bool {
-        true
-    }
+    fn is_running(&mut self, member: usize) -> bool;
     /// How the process ended since the last call, if it ended unexpectedly.
-    fn exit(&mut self, _member: usize) -> Result<Option<Exit>> {
-        Ok(None)
-    }
+    fn exit(&mut self, member: usize) -> Result<Option<Exit>>;
     /// Starts the process on its current disk.
-    fn start(&mut self, _member: usize) -> Result<()> {
-        unsupported()
-    }
+    fn start(&mut self, member: usize) -> Result<()>;
     /// SIGKILL.
-    fn kill(&mut self, _member: usize) -> Result<()> {
-        unsupported()
-    }
+    fn kill(&mut self, member: usize) -> Result<()>;
     /// Sends SIGTERM and waits for the exit. Returns the exit if its code is not 0.
-    fn terminate(&mut self, _member: usize) -> Result<Option<Exit>> {
-        unsupported()
-    }
+    fn terminate(&mut self, member: usize) -> Result<Option<Exit>>;
     /// SIGSTOP.
-    fn pause(&mut self, _member: usize) -> Result<()> {
-        unsupported()
-    }
+    fn pause(&mut self, member: usize) -> Result<()>;
     /// SIGCONT.
-    fn resume(&mut self, _member: usize) -> Result<()> {
-        unsupported()
-    }
+    fn resume(&mut self, member: usize) -> Result<()>;
     /// Starts the process and kills it right before an installed snapshot becomes the live store.
-    fn start_with_kill_at_install(&mut self, _member: usize) -> Result<()> {
-        unsupported()
-    }
+    fn start_with_kill_at_install(&mut self, member: usize) -> Result<()>;
     /// Blocks all writes of the disk until the power cut.
-    fn stall_disk(&mut self, _member: usize) -> Result<()> {
-        unsupported()
-    }
+    fn stall_disk(&mut self, member: usize) -> Result<()>;
     /// Blocks the syncs of the log until the power cut; other writes continue.
-    fn stall_log(&mut self, _member: usize) -> Result<()> {
-        unsupported()
-    }
+    fn stall_log(&mut self, member: usize) -> Result<()>;
     /// Cuts the power of all given members at once.
-    fn power_cut(&mut self, _members: &[usize]) -> Result<()> {
-        unsupported()
-    }
+    fn power_cut(&mut self, members: &[usize]) -> Result<()>;
     /// Cuts or repairs a link.
-    fn cut(&mut self, _from: Side, _to: Side, _cut: bool) -> Result<()> {
-        unsupported()
-    }
+    fn cut(&mut self, from: Side, to: Side, cut: bool) -> Result<()>;
     /// Sets the packet loss of a link.
-    fn loss(&mut self, _from: Side, _to: Side, _percent: u8) -> Result<()> {
-        unsupported()
-    }
+    fn loss(&mut self, from: Side, to: Side, percent: u8) -> Result<()>;
     /// Sets delay and jitter of a link.
-    fn delay(&mut self, _from: Side, _to: Side, _delay: Duration, _jitter: Duration) -> Result<()> {
-        unsupported()
-    }
+    fn delay(&mut self, from: Side, to: Side, delay: Duration, jitter: Duration) -> Result<()>;
     /// Stops or resumes the data transfer on open connections.
-    fn half_open(&mut self, _from: Side, _to: Side, _stuck: bool) -> Result<()> {
-        unsupported()
-    }
+    fn half_open(&mut self, from: Side, to: Side, stuck: bool) -> Result<()>;
     /// Repairs all links.
     fn heal_network(&mut self) -> Result<()> {
         Ok(())
     }
     /// Fills the disk or frees its space.
-    fn disk_full(&mut self, _member: usize, _full: bool) -> Result<()> {
-        unsupported()
-    }
+    fn disk_full(&mut self, member: usize, full: bool) -> Result<()>;
     /// Makes syncs fail, or repairs the disk. The repair leaves the process stopped.
-    fn disk_errors(&mut self, _member: usize, _failing: bool) -> Result<()> {
-        unsupported()
-    }
+    fn disk_errors(&mut self, member: usize, failing: bool) -> Result<()>;
     /// Whether the member could not stage a snapshot because of [`TargetCluster::disk_errors`].
-    fn has_staging_failed(&self, _member: usize) -> Result<bool> {
-        unsupported()
-    }
+    fn has_staging_failed(&self, member: usize) -> Result<bool>;
     /// Throttles the disk; `None` ends the throttling.
-    fn slow_disk(&mut self, _member: usize, _bytes_per_second: Option<u64>) -> Result<()> {
-        unsupported()
-    }
+    fn slow_disk(&mut self, member: usize, bytes_per_second: Option<u64>) -> Result<()>;
     /// Injects faults into system calls, in the syntax of strace's `inject`; `None` ends them.
-    fn inject_syscall_faults(&mut self, _member: usize, _injection: Option<&str>) -> Result<()> {
-        unsupported()
-    }
+    fn inject_syscall_faults(&mut self, member: usize, injection: Option<&str>) -> Result<()>;
     /// Starts the member with an older copy of its disk. Returns how it ended, or `None` if it runs with the
     /// copy.
     ///
     /// Errors: [`Refused`] if the member does not serve before; it then keeps its disk.
-    fn restore_older_copy(&mut self, _member: usize) -> Result<Option<Exit>> {
-        unsupported()
-    }
+    fn restore_older_copy(&mut self, member: usize) -> Result<Option<Exit>>;
     /// Restarts the member with a failing or a working log output. Returns the exit if its code is not 0.
-    fn fail_log_output(&mut self, _member: usize, _fails: bool) -> Result<Option<Exit>> {
-        unsupported()
-    }
+    fn fail_log_output(&mut self, member: usize, fails: bool) -> Result<Option<Exit>>;
     /// Starts a client that misbehaves at the member.
-    fn start_neighbour(&mut self, _member: usize, _attack: Attack) -> Result<()> {
-        unsupported()
-    }
+    fn start_neighbour(&mut self, member: usize, attack: Attack) -> Result<()>;
     /// Stops this client.
-    fn stop_neighbour(&mut self) -> Result<()> {
-        unsupported()
-    }
+    fn stop_neighbour(&mut self) -> Result<()>;
     /// Flips bits in a cold file. Returns a description, or `None` if there is no cold file yet.
-    fn rot(&mut self, _member: usize, _seed: u64) -> Result<Option<String>> {
-        unsupported()
-    }
+    fn rot(&mut self, member: usize, seed: u64) -> Result<Option<String>>;
     /// Adds and starts a member. Returns its position, which may be that of a removed member.
     ///
     /// Errors: [`Refused`] if the cluster did not do it in time; the caller may try again.
-    fn join(&mut self) -> Result<usize> {
-        unsupported()
-    }
+    fn join(&mut self) -> Result<usize>;
     /// Removes members that the cluster has added after the timeout of the request.
     fn remove_late_members(&mut self) -> Result<()> {
         Ok(())
     }
     /// Requests the removal of a member once. Returns whether the cluster accepted it.
-    fn request_removal(&mut self, _member: usize) -> Result<bool> {
-        unsupported()
-    }
+    fn request_removal(&mut self, member: usize) -> Result<bool>;
     /// Removes a member and ends its process.
     ///
     /// Errors: [`Refused`] if the cluster did not do it in time; the caller may try again.
-    fn remove(&mut self, _member: usize) -> Result<()> {
-        unsupported()
-    }
-}
-
-fn unsupported<T>() -> Result<T> {
-    bail!("an external cluster supports only faults of the group api")
+    fn remove(&mut self, member: usize) -> Result<()>;
 }
 
 /// API calls of the nemesis. A refused call is not a failure of the harness.

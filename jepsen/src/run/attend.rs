@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use nezha_checker::history::{Call, History, Outcome};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
@@ -22,10 +23,14 @@ use super::finals::{self, Extent};
 use super::load::{Load, Plan, collector};
 use crate::cluster::tls;
 use crate::workload::client::connection::Connection;
-use crate::workload::probe::Probe;
-use crate::workload::{self, Client, Parts, Recorder, Workload};
-use nezha_checker::history::{Call, History, Outcome};
+use crate::workload::{self, Client, Parts, Recorder, Workload, Writes};
 
+/// Gaps between the acknowledgements of these writes are outages.
+const PROBE: Writes = Writes {
+    name: "probe",
+    reused_keys: None,
+    size_of: |_| 1024,
+};
 /// Number of probe clients and interval of their writes: short, to measure outages precisely.
 const PROBES: usize = 4;
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
@@ -69,7 +74,7 @@ pub fn attend(options: &AttendOptions) -> Result<()> {
         checks: 0,
         workloads: workloads.clone(),
     };
-    workloads.push(Arc::new(Probe));
+    workloads.push(Arc::new(PROBE));
     let mut clients = Some(session.start(runtime.handle())?);
     for line in std::io::stdin().lock().lines() {
         let line = line.context("cannot read a command")?;
@@ -140,6 +145,7 @@ impl Session<'_> {
             rate: self.options.rate,
             label: format!("{}", self.checks),
             dialer: tls::dialer(),
+            roaming: None,
         };
         let load = Load::start(runtime, &plan, &self.recorder)?;
         let stop = Arc::new(AtomicBool::new(false));
@@ -155,14 +161,14 @@ impl Session<'_> {
                 stop: stop.clone(),
                 collect: collector(&endpoints, &tls::dialer())?,
             });
-            probes.push(tokio::spawn(async move { Probe.run(&mut client).await }));
+            probes.push(tokio::spawn(async move { PROBE.run(&mut client).await }));
         }
         Ok(Clients { load, stop, probes })
     }
 
     fn outage(&self) -> Value {
         let (history, now) = (self.recorder.history(), self.recorder.now());
-        let prefixes = (0..PROBES).map(|number| Probe::prefix(&probe_label(self.checks, number)));
+        let prefixes = (0..PROBES).map(|number| format!("probe/{}.", probe_label(self.checks, number)));
         let longest = prefixes
             .map(|prefix| longest_gap(&history, &prefix, self.marked, now))
             .max();
@@ -290,7 +296,7 @@ mod tests {
             operations,
             ..History::default()
         };
-        let gap = |from, until| longest_gap(&history, &Probe::prefix("0p1"), from, until);
+        let gap = |from, until| longest_gap(&history, "probe/0p1.", from, until);
         assert_eq!(gap(10, 55), 30);
         assert_eq!(gap(10, 95), 45, "an outage that has not ended counts");
         assert_eq!(

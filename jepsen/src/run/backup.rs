@@ -22,7 +22,7 @@ use super::stage::{PhaseResults, finding};
 use crate::cluster::command::{run, text};
 use crate::cluster::process::Process;
 use crate::cluster::wall_clock::WallClock;
-use crate::cluster::{Cluster, Spec, tls};
+use crate::cluster::{IsolatedCluster, Spec, tls};
 use crate::workload::client::connection::Connection;
 use crate::workload::client::row;
 
@@ -67,7 +67,7 @@ impl Span {
 impl Backup {
     /// Starts a backup into `target`, with the kvctl in the directory of kvd. It has the network faults of
     /// the clients.
-    pub fn start(cluster: &Cluster, target: &Path, seed: u64) -> Result<Backup> {
+    pub fn start(cluster: &IsolatedCluster, target: &Path, seed: u64) -> Result<Backup> {
         let source = cluster.spec().clone();
         let (kvctl, log) = (source.kvd.with_file_name("kvctl"), source.dir.join("backup.log"));
         let endpoints = format!("--endpoints={}", cluster.endpoints().join(","));
@@ -139,7 +139,7 @@ impl Backup {
             options,
             ..self.source
         };
-        match start_and_read(&mut Cluster::new(spec)?) {
+        match start_and_read(&mut IsolatedCluster::new(spec)?) {
             Ok(rows) => {
                 let keys = rows.len();
                 results.restored = Some(format!("backup: restored {keys} keys at {revision} of {spans:?}"));
@@ -238,7 +238,7 @@ fn last_put(history: &History) -> u64 {
 }
 
 /// Starts a cluster, and returns the keys that it had at its start.
-fn start_and_read(cluster: &mut Cluster) -> Result<Vec<Row>> {
+fn start_and_read(cluster: &mut IsolatedCluster) -> Result<Vec<Row>> {
     cluster.start_all()?;
     cluster.wait_serving(TIMEOUT)?;
     let endpoints = cluster.endpoints();

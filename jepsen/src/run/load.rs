@@ -37,6 +37,9 @@ pub struct Plan<'a> {
     pub label: String,
     /// Dialer of all connections.
     pub dialer: Dialer,
+    /// If set, each client calls one member after another, without retries and with this timeout. Otherwise
+    /// the seed chooses the connection and the timeout of each client.
+    pub roaming: Option<Duration>,
 }
 
 /// Running clients.
@@ -78,7 +81,7 @@ impl Load {
             let mut rng = StdRng::seed_from_u64(plan.seed ^ purpose);
             let timeout = timeout(&mut rng);
             let mut endpoint = String::new();
-            let connection = match style(&mut rng) {
+            let connection = match plan.roaming.map_or_else(|| style(&mut rng), |_| Style::Pinned) {
                 Style::Pipelined => {
                     // Some clients share a stream, like threads of one program.
                     let (connection, callers) = match stream.take() {
@@ -109,6 +112,10 @@ impl Load {
                 stop: stop.clone(),
                 collect: collect.clone(),
             });
+            if let Some(timeout) = plan.roaming {
+                let connect = |endpoint: &String| Connection::pinned(endpoint, timeout, &plan.dialer);
+                client.roam(plan.endpoints.iter().map(connect).collect::<Result<_, _>>()?);
+            }
             let workload = plan.workloads[*workload].clone();
             clients.push(runtime.spawn(async move { workload.run(&mut client).await }));
         }

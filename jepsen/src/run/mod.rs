@@ -12,7 +12,7 @@ pub mod load;
 mod machine;
 mod options;
 mod progress;
-mod replicas;
+pub mod replicas;
 mod stage;
 mod validity;
 pub mod watchers;
@@ -30,8 +30,8 @@ use nezha_checker::history::History;
 use nezha_checker::{CORRUPTING_FAULTS, Finding};
 
 use crate::cluster::wall_clock::WallClock;
-use crate::cluster::{Cluster, Spec, tls};
-use crate::nemesis::{ApiClient, ExternalCluster, LocalCluster, Schedule};
+use crate::cluster::{IsolatedCluster, Spec, tls};
+use crate::nemesis::{ApiClient, LocalCluster, Schedule};
 use crate::report::{self, LogFile, RunOutcome};
 use crate::workload::{self, Recorder};
 use backup::Backup;
@@ -94,21 +94,9 @@ fn create_run_dir(root: &Path, started_unix_ms: u64, seed: u64) -> Result<PathBu
         .with_context(|| format!("cannot resolve {}", dir.display()))
 }
 
-/// Starts or connects to the cluster, and runs all phases.
+/// Starts the cluster, and runs all phases.
 fn play(context: &RunContext<'_>, dir: &Path) -> Result<PhaseResults> {
     let options = context.options;
-    if !options.endpoints.is_empty() {
-        let runtime = runtime()?;
-        let names = options.endpoints.clone();
-        let cluster = ExternalCluster {
-            names,
-            endpoints: options.endpoints.clone(),
-        };
-        let api = || ApiClient::new(runtime.handle().clone(), &options.endpoints);
-        let (_, mut results) = stage::play(context, runtime.handle(), cluster, api()?, &api()?)?;
-        results.version = machine::version_of(runtime.handle(), &options.endpoints[0]);
-        return Ok(results);
-    }
     if options.tls {
         tls::enable(&dir.join("tls"))?;
     }
@@ -118,7 +106,7 @@ fn play(context: &RunContext<'_>, dir: &Path) -> Result<PhaseResults> {
     if !has_bug {
         env.push(WallClock::library(dir)?);
     }
-    let mut cluster = Cluster::new(Spec {
+    let mut cluster = IsolatedCluster::new(Spec {
         nodes: options.nodes,
         kvd: kvd(options.kvd.as_ref()),
         dir: dir.join("cluster"),
@@ -173,7 +161,7 @@ fn play(context: &RunContext<'_>, dir: &Path) -> Result<PhaseResults> {
 
 /// Reports corruption in the logs of the members, unless a fault may have caused it. Clients do not notice a
 /// corrupt record, because the member reads it from another one.
-fn find_unexplained_corruption(cluster: &Cluster, results: &mut PhaseResults) -> Result<()> {
+fn find_unexplained_corruption(cluster: &IsolatedCluster, results: &mut PhaseResults) -> Result<()> {
     if CORRUPTING_FAULTS
         .iter()
         .any(|fault| results.done.contains_key(fault))
@@ -193,7 +181,7 @@ fn find_unexplained_corruption(cluster: &Cluster, results: &mut PhaseResults) ->
 }
 
 /// Copies the data directories of all members.
-fn keep(cluster: &Cluster, to: &Path) -> Result<()> {
+fn keep(cluster: &IsolatedCluster, to: &Path) -> Result<()> {
     std::fs::create_dir_all(to).with_context(|| format!("cannot create {}", to.display()))?;
     for (member, name) in cluster.names().iter().enumerate() {
         let from = cluster.data_dir(member)?;
@@ -237,9 +225,7 @@ fn conclude(
     };
     if let Err(error) = report::write(dir, &run) {
         harness_failures.push(format!("cannot write the report: {error:#}"));
-    } else if let Err(error) = std::fs::remove_dir_all(dir.join("cluster"))
-        && context.options.endpoints.is_empty()
-    {
+    } else if let Err(error) = std::fs::remove_dir_all(dir.join("cluster")) {
         harness_failures.push(format!("cannot remove the files of the members: {error}"));
     }
     let no_page = report::make_page(dir).err();
@@ -296,7 +282,7 @@ fn conclude(
 }
 
 fn facts(options: &Options, seed: u64) -> Vec<(String, String)> {
-    let mut facts = vec![
+    vec![
         ("fault injection".to_owned(), format!("{} s", options.seconds)),
         ("workload".to_owned(), options.workload.clone()),
         (
@@ -309,19 +295,14 @@ fn facts(options: &Options, seed: u64) -> Vec<(String, String)> {
             "target operations per second".to_owned(),
             options.rate.to_string(),
         ),
-    ];
-    if options.endpoints.is_empty() {
-        facts.push(("members".to_owned(), options.nodes.to_string()));
-        facts.push(("disk per member".to_owned(), format!("{} MiB", options.disk_mib)));
-        facts.push((
+        ("members".to_owned(), options.nodes.to_string()),
+        ("disk per member".to_owned(), format!("{} MiB", options.disk_mib)),
+        (
             "member options".to_owned(),
             options.member_options(seed).join(" "),
-        ));
-        facts.push(("member environment".to_owned(), options.kvd_env.join(" ")));
-    } else {
-        facts.push(("endpoints".to_owned(), options.endpoints.join(",")))
-    }
-    facts
+        ),
+        ("member environment".to_owned(), options.kvd_env.join(" ")),
+    ]
 }
 
 /// Log files of all current and former members.

@@ -5,7 +5,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
-use crate::nemesis::{FaultGroup, FaultKind};
+use crate::nemesis::FaultKind;
 use crate::workload;
 
 /// Small segments, and little log for lagging members, so that they need snapshots.
@@ -28,7 +28,7 @@ pub struct Options {
     #[arg(long, value_name = "SEED")]
     pub seed: Option<u64>,
     /// Faults to inject: names or groups (process, network, disk, membership, api), separated by commas; or
-    /// all, none [default: all; with --endpoints: api]
+    /// all, none [default: all]
     #[arg(long, value_name = "FAULTS")]
     pub only: Option<String>,
     /// Choose N of these faults at random
@@ -68,10 +68,6 @@ pub struct Options {
     /// Directory for the results of the run
     #[arg(long, default_value = "target/jepsen", value_name = "DIR")]
     pub dir: PathBuf,
-    /// Test a running cluster at these client addresses instead; supports only faults of the group api
-    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,...")]
-    #[arg(conflicts_with_all = ["nodes", "kvd", "kvd_option", "kvd_env", "disk_mib", "tls"])]
-    pub endpoints: Vec<String>,
     /// Keep the data directories of the members
     #[arg(long)]
     pub keep: bool,
@@ -115,11 +111,9 @@ fn set_default(options: &mut Vec<String>, name: &str, value: &str) {
 impl Options {
     /// The fault kinds of a run with this seed.
     ///
-    /// Errors: unknown names; faults that cannot be injected into an external cluster.
+    /// Errors: unknown names.
     pub fn kinds(&self, seed: u64) -> Result<Vec<FaultKind>, String> {
-        let is_local = self.endpoints.is_empty();
-        let default = if is_local { "all" } else { "api" };
-        let mut kinds = FaultKind::parse_list(self.only.as_deref().unwrap_or(default))?;
+        let mut kinds = FaultKind::parse_list(self.only.as_deref().unwrap_or("all"))?;
         pick(&mut kinds, self.pick, seed);
         let also = self
             .also
@@ -128,21 +122,7 @@ impl Options {
         kinds.extend(also);
         kinds.sort();
         kinds.dedup();
-        if is_local {
-            return Ok(kinds);
-        }
-        let unsupported: Vec<&str> = kinds
-            .iter()
-            .filter(|kind| kind.group() != FaultGroup::Api)
-            .map(|kind| kind.name())
-            .collect();
-        if unsupported.is_empty() {
-            return Ok(kinds);
-        }
-        Err(format!(
-            "cannot inject {} into an external cluster; --endpoints supports only transfer, gc and purge",
-            unsupported.join(", ")
-        ))
+        Ok(kinds)
     }
 
     /// Options of the members in a run with this seed.
@@ -189,14 +169,8 @@ impl Options {
         if let Some(also) = &self.also {
             words.push(format!("--also {also}"));
         }
-        if self.endpoints.is_empty() {
-            words.push(format!("--nodes {} --disk-mib {}", self.nodes, self.disk_mib));
-            if let Some(kvd) = &self.kvd {
-                words.push(format!("--kvd {}", kvd.display()));
-            }
-        } else {
-            words.push(format!("--endpoints {}", self.endpoints.join(",")))
-        }
+        words.push(format!("--nodes {} --disk-mib {}", self.nodes, self.disk_mib));
+        words.extend(self.kvd.iter().map(|kvd| format!("--kvd {}", kvd.display())));
         words.extend(self.tls.then(|| "--tls".to_owned()));
         words.extend(
             self.kvd_option
@@ -226,14 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn an_external_cluster_supports_only_api_faults() {
-        let error = parse(&["--endpoints", "a:1,b:1", "--only", "kill,gc"])
-            .kinds(7)
-            .unwrap_err();
-        assert!(error.starts_with("cannot inject kill into"), "{error}");
-        let kinds = parse(&["--endpoints", "a:1"]).kinds(7).unwrap();
-        assert_eq!(kinds, [FaultKind::Transfer, FaultKind::Gc, FaultKind::Purge]);
-        assert!(Line::try_parse_from(["x", "--endpoints", "a:1", "--nodes", "3"]).is_err());
+    fn the_defaults_are_small_segments_and_all_faults() {
         assert_eq!(parse(&[]).kvd_option, SNAPSHOTS);
         assert_eq!(parse(&["--kvd-option=--gc=off"]).kvd_option, ["--gc=off"]);
         assert_eq!(parse(&[]).kinds(7).unwrap().len(), FaultKind::all().count());

@@ -8,7 +8,6 @@ use nezha_client::{Client, ClientOptions};
 use nezha_status::replicas::{
     Addressee, Comparer, HashComparison, HashResult, compare_hashes, hash_at_common_index,
 };
-use tokio::runtime::Handle;
 
 use crate::cluster::tls;
 
@@ -32,8 +31,7 @@ pub enum Replicas {
 }
 
 /// Compares `members`, given as names and endpoints.
-pub fn compare(runtime: &Handle, members: &[(String, String)]) -> Result<Replicas> {
-    let _inside = runtime.enter();
+pub async fn compare(members: &[(String, String)]) -> Result<Replicas> {
     let options = ClientOptions {
         timeout: PATIENCE,
         sync_interval: None,
@@ -57,7 +55,7 @@ pub fn compare(runtime: &Handle, members: &[(String, String)]) -> Result<Replica
     };
     let started = Instant::now();
     loop {
-        let results = runtime.block_on(hash_at_common_index(&comparer, &request));
+        let results = hash_at_common_index(&comparer, &request).await;
         let texts: Vec<String> = members.iter().zip(&results).map(describe).collect();
         return Ok(match compare_hashes(&results) {
             HashComparison::Equal => Replicas::Equal {
@@ -65,7 +63,7 @@ pub fn compare(runtime: &Handle, members: &[(String, String)]) -> Result<Replica
             },
             HashComparison::Inconsistent => Replicas::Different(texts.join("; ")),
             HashComparison::Inconclusive if started.elapsed() < RETRY_PERIOD => {
-                std::thread::sleep(PAUSE);
+                tokio::time::sleep(PAUSE).await;
                 continue;
             }
             HashComparison::Inconclusive => Replicas::Undecided(texts.join("; ")),

@@ -84,6 +84,7 @@ pub fn play<V: TargetCluster, A: Api>(
         clients: context.options.clients,
         rate: context.options.rate,
         dialer: tls::dialer(),
+        roaming: None,
     };
     let load = Load::start(runtime, &plan, recorder)?;
     let watchers = Watchers::start(runtime, &plan, context.options.watchers.into(), recorder)?;
@@ -146,7 +147,7 @@ pub fn play<V: TargetCluster, A: Api>(
         results
             .findings
             .extend(unanswered.into_iter().map(|text| finding("liveness", text)));
-        match replicas::compare(runtime, &members)? {
+        match runtime.block_on(replicas::compare(&members))? {
             Replicas::Equal { keys } => console.say(&format!("all members have the same {keys} keys")),
             Replicas::Different(text) => results.findings.push(finding("replicas", text)),
             Replicas::Undecided(text) => results.undecided.push(format!("replicas: {text}")),

@@ -9,7 +9,6 @@ mod counter;
 mod definition;
 mod large;
 mod lease;
-pub mod probe;
 mod register;
 mod rotation;
 mod scan;
@@ -17,6 +16,7 @@ mod set;
 pub(crate) mod txn;
 pub mod value;
 mod watcher;
+mod writes;
 
 use std::sync::Arc;
 
@@ -26,6 +26,7 @@ pub use definition::{FinalRead, Workload};
 pub use lease::Lease;
 pub use scan::Scan;
 pub use watcher::Watcher;
+pub use writes::{SizeOf, Writes};
 
 /// Returns start and end of the keys of a workload.
 pub fn key_range(workload: &str) -> (String, String) {

@@ -5,11 +5,9 @@
 use nezha_api::etcd::alarm_request::AlarmAction;
 use nezha_api::etcd::maintenance_client::MaintenanceClient;
 use nezha_api::etcd::{AlarmRequest, AlarmType};
+use nezha_jepsen::cluster::{Cluster, Node, SERVING_PATIENCE, assert_refused, block_on, eventually};
 use tonic::Code;
 
-use crate::harness::client::assert_refused;
-use crate::harness::cluster::{Cluster, Node, SERVING_PATIENCE};
-use crate::harness::{block_on, eventually};
 use crate::operations::monitoring::http;
 
 /// Returns the types of the alarms in the response.

@@ -5,11 +5,8 @@
 use bytes::Bytes;
 use nezha_api::v1::precondition::Condition;
 use nezha_api::v1::{Consistency, GetResponse, Row, ScanRequest};
+use nezha_jepsen::cluster::{Cluster, Conn, assert_refused, block_on};
 use tonic::Code;
-
-use crate::harness::block_on;
-use crate::harness::client::{Conn, assert_refused};
-use crate::harness::cluster::Cluster;
 
 #[test]
 fn point_operations_conditions_and_headers() {

@@ -4,11 +4,10 @@
 use std::time::{Duration, SystemTime};
 
 use nezha_jepsen::cluster::wall_clock::WallClock;
+use nezha_jepsen::cluster::{Cluster, block_on};
 use serde_json::Value;
 
 use crate::api::history::{history, kvctl, wait_history};
-use crate::harness::block_on;
-use crate::harness::cluster::Cluster;
 
 /// Error of a wrong clock in seconds. The certificates of the tests are valid for longer.
 const ERROR: i64 = 100 * 24 * 3600;

@@ -10,12 +10,11 @@ use etcd_client::{
 use nezha_api::errors::ApiError;
 use nezha_api::etcd::MemberListRequest;
 use nezha_api::etcd::cluster_client::ClusterClient;
+use nezha_jepsen::cluster::{Cluster, block_on, eventually};
 use rustix::process::Signal;
 use tonic::transport::Endpoint;
 
 use crate::auth::session::Session;
-use crate::harness::cluster::Cluster;
-use crate::harness::{block_on, eventually};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 

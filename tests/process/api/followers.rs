@@ -17,14 +17,12 @@ use nezha_api::etcd::{
 };
 use nezha_api::v1::Role;
 use nezha_jepsen::cluster::trace::Tracer;
-use nezha_jepsen::cluster::{Network, PEER_PORT};
+use nezha_jepsen::cluster::{Cluster, Network, Node, PEER_PORT, block_on, eventually};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Request;
 
-use crate::harness::cluster::{Cluster, Node};
-use crate::harness::{block_on, eventually};
 use crate::integrity::corruption::log_files;
 
 const PATIENCE: Duration = Duration::from_secs(30);

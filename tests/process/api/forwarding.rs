@@ -5,14 +5,11 @@ use etcd_client::{Client, Compare, CompareOp, DeleteOptions, PutOptions, Txn, Tx
 use nezha_api::codec::SizedCodec;
 use nezha_api::etcd::DefragmentResponse;
 use nezha_client::Dialer;
+use nezha_jepsen::cluster::{Cluster, Conn, Node, block_on};
 use prost::Message;
 use prost_reflect::DescriptorPool;
 use tonic::client::Grpc;
 use tonic::{Code, Request, Status};
-
-use crate::harness::block_on;
-use crate::harness::client::Conn;
-use crate::harness::cluster::{Cluster, Node};
 
 async fn call<A: Message + Default + 'static>(
     node: &Node,

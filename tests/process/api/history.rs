@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use etcd_client::{Client, GetOptions};
 use nezha_api::v1::{Consistency, HistoryStatus, ScanRequest};
+use nezha_jepsen::cluster::programs::{kvd, program, run};
+use nezha_jepsen::cluster::{Cluster, Node, SERVING_PATIENCE, block_on, eventually};
 use serde_json::Value;
 
-use crate::harness::cluster::{Cluster, Node, SERVING_PATIENCE};
 use crate::harness::collection::{collect, fill, fill_value, with_small_segments};
 use crate::harness::membership::wait_logged;
-use crate::harness::process::{kvd, program, run};
-use crate::harness::{block_on, eventually, random};
+use crate::harness::random;
 use crate::integrity::replicas::check_replicas;
 
 /// Returns stdout if kvctl exits with 0, and otherwise stderr.

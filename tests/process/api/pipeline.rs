@@ -16,14 +16,10 @@ use nezha_api::v1::{
 };
 use nezha_client;
 use nezha_client::{Client, ClientError, ClientOptions};
-use nezha_jepsen::cluster::tls;
+use nezha_jepsen::cluster::{Cluster, Conn, block_on, tls};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
-
-use crate::harness::block_on;
-use crate::harness::client::Conn;
-use crate::harness::cluster::Cluster;
 
 /// Timeout of one response.
 const PATIENCE: Duration = Duration::from_secs(20);

@@ -8,15 +8,13 @@ use etcd_client::Client;
 use futures::future::join_all;
 use nezha_api::v1::{Consistency, ScanRequest};
 use nezha_client::ClientOptions;
+use nezha_jepsen::cluster::programs::planted_kvd;
 use nezha_jepsen::cluster::trace::Tracer;
+use nezha_jepsen::cluster::{Cluster, assert_refused, block_on};
 use rustix::process::Signal;
 use tonic::Code;
 
 use crate::api::followers::slow_down;
-use crate::harness::block_on;
-use crate::harness::client::assert_refused;
-use crate::harness::cluster::Cluster;
-use crate::harness::process::planted_kvd;
 use crate::operations::monitoring::http;
 
 /// Time without progress after which a follower refuses reads.

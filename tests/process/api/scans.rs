@@ -10,12 +10,11 @@ use bytes::Bytes;
 use nezha_api::errors::ApiError;
 use nezha_api::v1::{Row, ScanRequest};
 use nezha_jepsen::cluster::trace::Tracer;
+use nezha_jepsen::cluster::{Cluster, Conn, block_on};
 use tonic::Code;
 
-use crate::harness::client::Conn;
-use crate::harness::cluster::Cluster;
 use crate::harness::collection::collect;
-use crate::harness::{block_on, random};
+use crate::harness::random;
 
 fn request(keys_only: bool) -> ScanRequest {
     ScanRequest {

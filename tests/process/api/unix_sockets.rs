@@ -3,9 +3,7 @@
 
 use nezha_api::etcd::maintenance_client::MaintenanceClient;
 use nezha_api::etcd::{DowngradeInfo, StatusRequest};
-
-use crate::harness::block_on;
-use crate::harness::cluster::Cluster;
+use nezha_jepsen::cluster::{Cluster, block_on};
 
 #[test]
 fn a_member_listens_on_a_unix_socket_and_replaces_only_an_unused_one() {

@@ -8,13 +8,12 @@ use std::time::{Duration, Instant};
 use nezha_api::etcd::{RangeRequest, RequestOp, TxnRequest, WatchCreateRequest};
 use nezha_api::prefix_range;
 use nezha_client::{Client, ClientError, ClientOptions, Condition, Lock, Watch};
-use nezha_jepsen::cluster::tls;
+use nezha_jepsen::cluster::process::Process;
+use nezha_jepsen::cluster::programs::program;
+use nezha_jepsen::cluster::{Cluster, Node, SERVING_PATIENCE, block_on, tls};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::harness::block_on;
-use crate::harness::cluster::{Cluster, Node, SERVING_PATIENCE};
-use crate::harness::process::{Process, program};
 use crate::harness::random::value_of;
 
 fn client(nodes: &[Node]) -> Client {

@@ -16,13 +16,9 @@ use nezha_api::etcd::{
     DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, LockRequest, LockResponse, UnlockRequest,
     WatchCreateRequest, WatchRequest, WatchResponse,
 };
-use nezha_jepsen::cluster::Network;
+use nezha_jepsen::cluster::{Cluster, Conn, Network, SERVING_PATIENCE, block_on, eventually};
 use tokio::task::JoinHandle;
 use tonic::{Code, Request, Status, Streaming};
-
-use crate::harness::client::Conn;
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
-use crate::harness::{block_on, eventually};
 
 /// A stream with one watch, whose client has closed its side.
 pub struct WatchStream(Streaming<WatchResponse>);

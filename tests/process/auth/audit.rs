@@ -7,15 +7,14 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use http_body_util::BodyExt;
+use nezha_jepsen::cluster::programs::{kvd, run};
+use nezha_jepsen::cluster::{Cluster, Node, SERVING_PATIENCE, eventually};
 use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::codegen::http::Request;
 
 use super::scenario;
 use super::session::{DENIED, INVALID_TOKEN, LOGIN_FAILED, NO_USER, OK, PASSWORD, Session, encode};
-use crate::harness::cluster::{Cluster, Node, SERVING_PATIENCE};
-use crate::harness::eventually;
-use crate::harness::process::{kvd, run};
 
 fn audit_file(node: &Node) -> PathBuf {
     node.log.with_extension("audit")

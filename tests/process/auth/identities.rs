@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use nezha_jepsen::cluster::Cluster;
 use serde_json::json;
 use tonic::Code;
 
@@ -11,7 +12,6 @@ use super::scenario;
 use super::session::{
     DENIED, INVALID_TOKEN, LOGIN_FAILED, NO_USER, OK, PASSWORD, Session, hashed_user, verdict,
 };
-use crate::harness::cluster::Cluster;
 use crate::harness::membership::wait_logged;
 
 const FAILURE_DELAY: Duration = Duration::from_millis(500);

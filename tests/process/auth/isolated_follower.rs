@@ -1,12 +1,11 @@
 //! Goal: a follower without the current permissions neither denies a new right nor returns a later write.
 //! Method: the permissions change while a network partition isolates the follower.
 
-use nezha_jepsen::cluster::{Network, Side};
+use nezha_jepsen::cluster::{Cluster, Network, Side};
 use serde_json::json;
 
 use super::scenario;
 use super::session::{DENIED, OK, verdict};
-use crate::harness::cluster::Cluster;
 
 #[test]
 fn an_isolated_follower_serves_only_stale_reads_by_its_old_permissions() {

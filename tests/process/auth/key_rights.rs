@@ -1,11 +1,11 @@
 //! Goal: transactions, watches and leases give no access to the keys of other users.
 //! Method: `alice` sends the requests that have passed the checks of etcd.
 
+use nezha_jepsen::cluster::Cluster;
 use serde_json::json;
 
 use super::scenario;
 use super::session::{DENIED, NO_USER, OK, Session, encode, hashed_user, number};
-use crate::harness::cluster::Cluster;
 
 /// Mistake 1: nested transactions were not checked (CVE-2026-33343).
 #[test]

@@ -5,11 +5,11 @@
 use std::collections::BTreeSet;
 
 use nezha::internals::{Ports, ROWS};
+use nezha_jepsen::cluster::Cluster;
 use tonic::Code;
 
 use super::scenario;
 use super::session::{DENIED, INVALID_TOKEN, NO_USER, OK, Session, grpc_path, verdict};
-use crate::harness::cluster::Cluster;
 
 // The callers that have a right.
 const ANYBODY: &[&str] = &[

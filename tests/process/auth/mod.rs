@@ -13,10 +13,9 @@ mod status_page;
 pub(crate) mod streams;
 mod token_key;
 
+use nezha_jepsen::cluster::{Cluster, block_on};
 use serde_json::json;
 
-use crate::harness::block_on;
-use crate::harness::cluster::Cluster;
 use session::Session;
 
 /// Starts `cluster`, enables authentication, and runs `body` with sessions of `root` and `alice` at the

@@ -2,6 +2,7 @@
 //! Method: a model decides random requests under random permissions. The test also checks each key in a
 //! response, and each key that has changed. `NEZHA_TEST_ALL` runs 20 times as many rounds.
 
+use nezha_jepsen::cluster::Cluster;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -10,7 +11,6 @@ use tonic::Code;
 
 use super::scenario;
 use super::session::{DENIED, OK, Reply, Session, encode, number, verdict};
-use crate::harness::cluster::Cluster;
 use crate::harness::random;
 
 type Text = &'static str;

@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on, eventually, retry};
 use rustix::process::Signal;
 use serde_json::json;
 use tonic::Code;
@@ -12,9 +13,7 @@ use tonic::body::Body;
 
 use super::scenario;
 use super::session::{DENIED, NO_USER, OK, Session, encode, number, verdict};
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::membership::wait_logged;
-use crate::harness::{block_on, eventually, retry};
 use crate::integrity::replicas::check_replicas;
 
 async fn assert_equal_replicas(cluster: &Cluster) {

@@ -11,7 +11,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use http_body_util::{BodyExt, Full};
 use nezha::internals::ROWS;
 use nezha_client::{ConnectorOptions, Dialer};
-use nezha_jepsen::cluster::tls;
+use nezha_jepsen::cluster::{Conn, Node, SERVING_PATIENCE, retry, tls};
 use nezha_jepsen::neighbour::{expand_template, find_method};
 use prost::Message;
 use prost_reflect::{DynamicMessage, MethodDescriptor, SerializeOptions};
@@ -24,10 +24,6 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::{Service, http};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
-
-use crate::harness::client::Conn;
-use crate::harness::cluster::{Node, SERVING_PATIENCE};
-use crate::harness::retry;
 
 pub const PASSWORD: &str = "password-of-all-users";
 

@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use futures::future::select_all;
+use nezha_jepsen::cluster::Cluster;
 use serde_json::json;
 
 use super::scenario;
 use super::session::{OK, encode};
-use crate::harness::cluster::Cluster;
 
 /// Regression: keep-alives waited for a reader thread, and their leases expired.
 #[test]

@@ -2,6 +2,7 @@
 //! Method: requests with certificates and passwords while permissions change.
 
 use http_body_util::BodyExt;
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on, eventually};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -11,8 +12,6 @@ use tonic::codegen::http::Request;
 use super::audit::{audited, lines_with};
 use super::scenario;
 use super::session::{PASSWORD, Session, encode};
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
-use crate::harness::{block_on, eventually};
 
 /// Texts that only the sections for the role root have.
 const GC: &str = "Bytes written per byte put";

@@ -3,14 +3,13 @@
 
 use std::time::Duration;
 
+use nezha_jepsen::cluster::{Cluster, retry};
 use serde_json::{Value, json};
 use tonic::transport::Endpoint;
 use tonic::{Code, Status};
 
 use super::scenario;
 use super::session::{DENIED, INVALID_TOKEN, NO_USER, OK, Session, Stream, encode, hashed_user, verdict};
-use crate::harness::cluster::Cluster;
-use crate::harness::retry;
 
 const PIPELINE: &str = "PipelineService/Pipeline";
 const GET: &str = r#"{"get":{"key":"<a/key>"}}"#;

@@ -2,10 +2,10 @@
 //! Method: searches the members' logs for keys, and the decompressed backup for these keys.
 
 use nezha_backup::{Catalog, Item, Target};
+use nezha_jepsen::cluster::{Cluster, Node};
 
 use super::scenario;
 use super::session::{INVALID_TOKEN, NO_USER, OK, Session};
-use crate::harness::cluster::{Cluster, Node};
 use crate::integrity::corruption::log_files;
 
 /// Returns the 32 bytes after each start of a field that has such a length.

@@ -3,13 +3,13 @@
 
 use std::fs;
 
+use nezha_jepsen::cluster::programs::planted_kvd;
+use nezha_jepsen::cluster::{Cluster, block_on};
 use rand::RngExt;
 
 use super::golden::{assert_round, copy_golden, revision_after};
 use super::{DATA_REFUSED, Target, VERIFY_FAILED};
-use crate::harness::cluster::Cluster;
-use crate::harness::process::planted_kvd;
-use crate::harness::{block_on, random};
+use crate::harness::random;
 
 fn refusals(target: &Target) -> [String; 3] {
     [

@@ -4,15 +4,12 @@
 use std::time::{Duration, SystemTime};
 
 use nezha_backup::Item;
+use nezha_jepsen::cluster::{Cluster, block_on};
 
 use super::golden::copy_golden;
 use super::{DATA_REFUSED, Target, USAGE, put, serve, terminate, wait_output, wait_until};
 use crate::api::clocks::attach_clock;
-use crate::harness::block_on;
-use crate::harness::cluster::Cluster;
-use crate::harness::ledger::Ledger;
-use crate::harness::load::Load;
-use crate::harness::verify::assert_holds_on_every_node;
+use crate::harness::load::Ledger;
 
 #[test]
 fn the_chain_survives_the_loss_of_each_member_and_of_the_backup() {
@@ -21,7 +18,7 @@ fn the_chain_survives_the_loss_of_each_member_and_of_the_backup() {
     block_on(async {
         let mut first = target.start("run");
         target.wait_revision(&first, 1);
-        let load = Load::start(cluster.conns(), &ledger, 0, 1, |_| 600);
+        let load = ledger.start(&cluster.nodes, 1, |_| 600);
         for lost in 0..3 {
             cluster.nodes[lost].kill();
             target.wait_revision(&first, put(&cluster.nodes[(lost + 1) % 3], "key").await);
@@ -37,7 +34,7 @@ fn the_chain_survives_the_loss_of_each_member_and_of_the_backup() {
         assert_eq!(target.states(), ["restorable"]);
         assert_eq!(target.files("snapshot").len(), 1);
         target.run("verify", 0);
-        assert_holds_on_every_node(&target.restore(1, &[]).await, &ledger).await;
+        ledger.assert_holds(&target.restore(1, &[]).await).await;
     });
 }
 

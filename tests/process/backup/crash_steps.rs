@@ -10,15 +10,15 @@ use std::time::{Duration, Instant};
 
 use nezha_jepsen::cluster::command::run;
 use nezha_jepsen::cluster::disk::LoopDisk;
+use nezha_jepsen::cluster::process::{Process, log_of};
 use nezha_jepsen::cluster::trace::Tracer;
+use nezha_jepsen::cluster::{Cluster, block_on, eventually};
 use rand::RngExt;
 use rustix::process::Signal;
 
 use super::golden::{ROUNDS, assert_round, copy_golden, revision_after};
 use super::{TIMEOUT, Target, USAGE, paths_below, put, put_blocks, serve, terminate, wait_until};
-use crate::harness::cluster::Cluster;
-use crate::harness::process::{Process, log_of};
-use crate::harness::{block_on, eventually, random};
+use crate::harness::random;
 
 /// The option `when` of strace cannot select a step, because it counts each thread and call separately.
 const STOP_AT_STEPS: &str = "/^(f(data)?sync|rename|(un)?link|mkdir|rmdir):signal=STOP";

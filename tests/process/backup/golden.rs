@@ -7,13 +7,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use nezha_jepsen::cluster::command::run;
+use nezha_jepsen::cluster::{Cluster, Node, block_on};
 use serde_json::{Value, json};
 
 use super::{Target, USAGE, paths_below, terminate, wait_until};
 use crate::auth::scenario;
 use crate::auth::session::{DENIED, INVALID_TOKEN, NO_USER, OK, PASSWORD, Session, encode, number};
-use crate::harness::block_on;
-use crate::harness::cluster::{Cluster, Node};
 
 const GOLDEN: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),

@@ -12,14 +12,14 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use nezha_jepsen::cluster::tls;
+use nezha_jepsen::cluster::process::Process;
+use nezha_jepsen::cluster::programs::{kvd, program};
+use nezha_jepsen::cluster::{Cluster, Node, retry, tls};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::harness::cluster::{Cluster, Node};
-use crate::harness::process::{Process, kvd, program};
-use crate::harness::verify::assert_same_on_every_node;
-use crate::harness::{random, retry};
+use crate::harness::load::assert_same_on_every_node;
+use crate::harness::random;
 
 /// Time limit of each wait. Only matters for a failing test.
 const TIMEOUT: Duration = Duration::from_secs(180);

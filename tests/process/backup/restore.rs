@@ -3,16 +3,15 @@
 
 use std::time::SystemTime;
 
+use nezha_jepsen::cluster::programs::{kvd, run};
+use nezha_jepsen::cluster::{Cluster, Node, block_on, eventually, retry};
 use serde_json::json;
 
 use super::golden::{ROUNDS, assert_round, copy_golden, revision_after};
 use super::{TIMEOUT, Target, USAGE, put, serve, terminate};
 use crate::auth::session::{Session, number};
-use crate::harness::cluster::{Cluster, Node};
+use crate::harness::load::assert_same_on_every_node;
 use crate::harness::membership::{wait_logged, wipe};
-use crate::harness::process::{kvd, run};
-use crate::harness::verify::assert_same_on_every_node;
-use crate::harness::{block_on, eventually, retry};
 
 #[test]
 fn three_members_restore_to_the_end_to_a_revision_and_to_a_time() {

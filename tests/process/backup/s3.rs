@@ -6,12 +6,11 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 
+use nezha_jepsen::cluster::process::Process;
+use nezha_jepsen::cluster::{Cluster, block_on};
 use nezha_transport::Authority;
 
 use super::{Target, USAGE, put, put_blocks, terminate, wait_output, wait_until};
-use crate::harness::block_on;
-use crate::harness::cluster::Cluster;
-use crate::harness::process::Process;
 
 const WEED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/seaweedfs/bin/weed");
 /// Each service has two consecutive ports: HTTP and gRPC.

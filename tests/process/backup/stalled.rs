@@ -4,16 +4,15 @@
 
 use std::time::{Duration, Instant};
 
+use nezha_jepsen::cluster::{Cluster, Node, block_on, eventually, retry};
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, copy};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
 use super::{TIMEOUT, Target, USAGE, finish, put, put_blocks, serve, terminate, wait_until};
-use crate::harness::cluster::{Cluster, Node};
 use crate::harness::collection::with_small_segments;
 use crate::harness::membership::wait_logged;
-use crate::harness::{block_on, eventually, retry};
 
 /// Size of the data, in MiB. It exceeds the buffers of a snapshot transfer.
 const BLOCKS: u64 = 24;

@@ -12,13 +12,11 @@ use nezha_api::etcd::maintenance_client::MaintenanceClient;
 use nezha_api::etcd::{self, AlarmType, request_op};
 use nezha_api::v1::ScanRequest;
 use nezha_jepsen::cluster::disk::LoopDisk;
+use nezha_jepsen::cluster::{Cluster, Node, SERVING_PATIENCE, block_on, eventually, retry};
 use tonic::{Request, Status};
 
-use crate::harness::churn::{Churn, Shape};
-use crate::harness::cluster::{Cluster, Node, SERVING_PATIENCE};
 use crate::harness::collection::{assert_filled, fill, fill_value, with_small_segments};
-use crate::harness::verify::assert_same_on_every_node;
-use crate::harness::{block_on, eventually, retry};
+use crate::harness::load::Ledger;
 
 const SEED: u64 = 53;
 const MIB: u64 = 1 << 20;
@@ -161,18 +159,14 @@ fn an_open_scan_keeps_its_values_and_little_garbage_is_not_copied() {
 fn concurrent_calls_end_while_clients_write() {
     let mut cluster = with_small_segments(Cluster::new(1), &["--space-floor-bytes=8MiB"]).start_and_serve();
     block_on(async {
-        let shape = Shape {
-            clients: 4,
-            keys: 50,
-            value_bytes: 9000,
-        };
-        let (node, churn) = (&cluster.nodes[0], Churn::start(&cluster.conns(), SEED, shape));
+        let ledger = Ledger::of_overwrites(SEED, 50);
+        let (node, churn) = (&cluster.nodes[0], ledger.start(&cluster.nodes, 4, |_| 9_000));
         for _ in 0..3 {
             churn.wait_acknowledged(300, SERVING_PATIENCE).await;
             tokio::join!(compact(node, 5, true), join_all((0..20).map(|_| defrag(node))));
         }
-        let churned = churn.stop().await;
-        churned.assert_holds("n1", &assert_same_on_every_node(&cluster).await);
+        churn.stop().await;
+        ledger.assert_holds(&cluster).await;
     });
     cluster.kill_and_check();
 }

@@ -7,28 +7,22 @@
 use std::time::Duration;
 
 use nezha_api::v1::ScanRequest;
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on, eventually};
 use rand::RngExt;
 use rand::seq::SliceRandom;
 
-use crate::harness::churn::{Background, Churn, Shape};
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::collection::{
-    SEGMENT_BYTES, assert_filled, collect, collect_all, fill, fill_value, jobs, logged, with_small_segments,
+    GcRequests, SEGMENT_BYTES, assert_filled, collect, collect_all, fill, fill_value, jobs, logged,
+    with_small_segments,
 };
-use crate::harness::ledger::Ledger;
-use crate::harness::load::Load;
+use crate::harness::load::{Ledger, assert_same_on_every_node};
 use crate::harness::membership::wait_logged;
-use crate::harness::verify::{assert_holds_on_every_node, assert_same_on_every_node};
-use crate::harness::{block_on, eventually, random};
+use crate::harness::random;
 
 const KILLS: usize = 6;
 
 /// Enough keys that some are overwritten during a gc job, and few enough that all are soon overwritten.
-const HOT: Shape = Shape {
-    clients: 8,
-    keys: 100,
-    value_bytes: 9_000,
-};
+const HOT_KEYS: usize = 100;
 
 #[test]
 fn gc_under_kills_loses_nothing() {
@@ -36,12 +30,12 @@ fn gc_under_kills_loses_nothing() {
     let mut rng = random::rng(seed, 0);
     let mut cluster = with_small_segments(Cluster::new(3), &["--history=off"]);
     cluster.start_all();
-    let ledger = Ledger::new(seed);
+    let (ledger, overwrites) = (Ledger::new(seed), Ledger::of_overwrites(seed, HOT_KEYS));
     block_on(async {
         cluster.wait_serving().await;
-        let load = Load::start(cluster.conns(), &ledger, 0, 8, random::mixed_size);
-        let churn = Churn::start(&cluster.conns(), seed, HOT);
-        let collecting = Background::collecting(cluster.conns(), Duration::from_millis(100));
+        let load = ledger.start(&cluster.nodes, 8, random::mixed_size);
+        let churn = overwrites.start(&cluster.nodes, 8, |_| 9_000);
+        let collecting = GcRequests::start(cluster.conns(), Duration::from_millis(100));
         for kill in 0..KILLS {
             load.wait_acknowledged(1_500, SERVING_PATIENCE).await;
             match kill % 3 {
@@ -58,7 +52,7 @@ fn gc_under_kills_loses_nothing() {
         }
         load.wait_acknowledged(1_500, SERVING_PATIENCE).await;
         load.stop().await;
-        let churned = churn.stop().await;
+        churn.stop().await;
         collecting.stop().await;
         for collected in [false, true] {
             if collected {
@@ -77,9 +71,9 @@ fn gc_under_kills_loses_nothing() {
                     );
                 }
             }
-            assert_holds_on_every_node(&cluster, &ledger).await;
-            let rows = assert_same_on_every_node(&cluster).await;
-            churned.assert_holds("all nodes", &rows);
+            ledger.assert_holds(&cluster).await;
+            overwrites.assert_holds(&cluster).await;
+            assert_same_on_every_node(&cluster).await;
         }
     });
     cluster.kill_and_check();
@@ -104,12 +98,12 @@ fn nodes_with_different_gc_settings_stay_equal() {
             .collect();
     }
     cluster.start_all();
-    let ledger = Ledger::new(seed);
+    let (ledger, overwrites) = (Ledger::new(seed), Ledger::of_overwrites(seed, HOT_KEYS));
     block_on(async {
         cluster.wait_serving().await;
-        let load = Load::start(cluster.conns(), &ledger, 0, 4, random::mixed_size);
-        let churn = Churn::start(&cluster.conns(), seed, HOT);
-        let collecting = Background::collecting(vec![cluster.nodes[2].conn()], Duration::from_millis(20));
+        let load = ledger.start(&cluster.nodes, 4, random::mixed_size);
+        let churn = overwrites.start(&cluster.nodes, 8, |_| 9_000);
+        let collecting = GcRequests::start(vec![cluster.nodes[2].conn()], Duration::from_millis(20));
         let mut order = [0, 1, 2];
         order.shuffle(&mut rng);
         for i in order {
@@ -129,11 +123,11 @@ fn nodes_with_different_gc_settings_stay_equal() {
             }
         })
         .await;
-        let churned = churn.stop().await;
+        churn.stop().await;
         collecting.stop().await;
-        assert_holds_on_every_node(&cluster, &ledger).await;
-        let rows = assert_same_on_every_node(&cluster).await;
-        churned.assert_holds("all nodes", &rows);
+        ledger.assert_holds(&cluster).await;
+        overwrites.assert_holds(&cluster).await;
+        assert_same_on_every_node(&cluster).await;
         let sums = [0, 1, 2].map(|i| jobs(&cluster, i));
         println!("jobs of the nodes: {sums:?}");
         assert_eq!(sums[0].count, 0, "n1 must not run gc without a request");

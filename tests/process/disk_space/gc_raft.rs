@@ -9,23 +9,18 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use nezha_api::v1::GcPin;
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on, eventually, retry};
 use rand::RngExt;
 use rustix::process::Signal;
 
-use crate::harness::churn::{Background, Churn, Shape};
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::collection::{
-    assert_filled, collect, collect_all, fill, jobs, logged, with_small_segments,
+    GcRequests, assert_filled, collect, collect_all, fill, jobs, logged, with_small_segments,
 };
+use crate::harness::load::{Ledger, Load, assert_same_on_every_node};
 use crate::harness::membership::wait_logged;
-use crate::harness::verify::assert_same_on_every_node;
-use crate::harness::{block_on, eventually, random, retry};
+use crate::harness::random;
 
-const HOT: Shape = Shape {
-    clients: 8,
-    keys: 100,
-    value_bytes: 9_000,
-};
+const HOT_KEYS: usize = 100;
 
 /// Pause between two requested gc runs.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -38,11 +33,11 @@ const RECEIVING: &str = "receiving a snapshot";
 const INSTALLED: &str = "installed a snapshot";
 
 /// Stops the writes, and compares all nodes before and after gc has removed all garbage.
-async fn assert_unharmed(cluster: &Cluster, churn: Churn, collecting: Background) {
-    let churned = churn.stop().await;
+async fn assert_unharmed(cluster: &Cluster, ledger: &Ledger, churn: Load, collecting: GcRequests) {
+    churn.stop().await;
     collecting.stop().await;
     let before = assert_same_on_every_node(cluster).await;
-    churned.assert_holds("all nodes", &before);
+    ledger.assert_holds(cluster).await;
     assert!(
         before.iter().all(|row| row.key != STRANDED),
         "an uncommitted write is visible"
@@ -59,6 +54,7 @@ async fn assert_unharmed(cluster: &Cluster, churn: Churn, collecting: Background
     }
     let after = assert_same_on_every_node(cluster).await;
     assert!(before == after, "gc has changed the visible state");
+    ledger.assert_holds(cluster).await;
 }
 
 #[test]
@@ -69,8 +65,9 @@ fn leaders_change_during_gc() {
     cluster.start_all();
     block_on(async {
         cluster.wait_serving().await;
-        let churn = Churn::start(&cluster.conns(), seed, HOT);
-        let collecting = Background::collecting(cluster.conns(), PAUSE);
+        let ledger = Ledger::of_overwrites(seed, HOT_KEYS);
+        let churn = ledger.start(&cluster.nodes, 8, |_| 9_000);
+        let collecting = GcRequests::start(cluster.conns(), PAUSE);
         for _ in 0..4 {
             churn.wait_acknowledged(500, SERVING_PATIENCE).await;
             let leader = cluster.leader().await;
@@ -94,7 +91,7 @@ fn leaders_change_during_gc() {
             let sum = jobs(&cluster, i);
             assert!(sum.records > 0 && sum.overtaken > 0, "n{}: {sum:?}", i + 1);
         }
-        assert_unharmed(&cluster, churn, collecting).await;
+        assert_unharmed(&cluster, &ledger, churn, collecting).await;
     });
     cluster.kill_and_check();
 }
@@ -123,7 +120,7 @@ async fn strand_an_entry(cluster: &mut Cluster) -> usize {
 
 /// Leaves the leader with entries that no other node has. The other nodes continue without it, and it must
 /// truncate these entries.
-async fn overrule_the_leader(cluster: &mut Cluster, churn: &Churn) {
+async fn overrule_the_leader(cluster: &mut Cluster, churn: &Load) {
     let old = strand_an_entry(cluster).await;
     let truncated = logged(cluster, old, TRUNCATED);
     cluster.nodes[old].process().signal(Signal::STOP);
@@ -164,8 +161,9 @@ fn followers_catch_up_during_gc() {
         cluster.wait_caught_up().await;
         let leader = cluster.leader().await;
         let away = (leader + 1) % 3;
-        let churn = Churn::start(&cluster.conns(), seed, HOT);
-        let collecting = Background::collecting(cluster.conns(), PAUSE);
+        let ledger = Ledger::of_overwrites(seed, HOT_KEYS);
+        let churn = ledger.start(&cluster.nodes, 8, |_| 9_000);
+        let collecting = GcRequests::start(cluster.conns(), PAUSE);
 
         let collected = jobs(&cluster, leader).count;
         eventually("a gc job on the leader", SERVING_PATIENCE, || async {
@@ -216,7 +214,7 @@ fn followers_catch_up_during_gc() {
         cluster.nodes[leader].kill();
         cluster.start_all();
         cluster.wait_serving().await;
-        assert_unharmed(&cluster, churn, collecting).await;
+        assert_unharmed(&cluster, &ledger, churn, collecting).await;
         assert_filled(&cluster, seed, FILL_KEYS, 1).await;
     });
     cluster.kill_and_check();

@@ -9,13 +9,12 @@ use futures::future::join_all;
 use nezha_api::etcd::CompactionRequest;
 use nezha_api::v1::history_service_client::HistoryServiceClient;
 use nezha_jepsen::cluster::disk::LoopDisk;
+use nezha_jepsen::cluster::{Cluster, Conn, SERVING_PATIENCE, block_on, eventually};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::harness::client::Conn;
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::collection::with_small_segments;
-use crate::harness::{block_on, eventually, random};
+use crate::harness::random;
 
 const WRITERS: u64 = 8;
 const VALUE_BYTES_MAX: usize = 16 << 10;

@@ -7,13 +7,11 @@
 use std::time::Duration;
 
 use nezha_jepsen::cluster::disk::{FailingDisk, LoopDisk};
+use nezha_jepsen::cluster::programs::{program, run};
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on, eventually};
 
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
-use crate::harness::ledger::Ledger;
-use crate::harness::load::Load;
-use crate::harness::process::{program, run};
-use crate::harness::verify::assert_holds_on_every_node;
-use crate::harness::{block_on, eventually, random};
+use crate::harness::load::Ledger;
+use crate::harness::random;
 
 const LOG_FAILED: i32 = 11;
 const DISK_MIB: u64 = 256;
@@ -36,7 +34,7 @@ fn a_leader_on_a_full_thin_volume_ends_and_another_member_leads() {
         if leader != 0 {
             cluster.transfer_leader(leader, 0).await;
         }
-        let load = Load::start(cluster.conns(), &ledger, 0, 2, |_| 1 << 20);
+        let load = ledger.start(&cluster.nodes, 2, |_| 1 << 20);
         let (code, log) = cluster.nodes[0].ends();
         assert_eq!(code, LOG_FAILED, "{log}");
         assert!(log.contains("although the file system has free space"), "{log}");
@@ -49,7 +47,7 @@ fn a_leader_on_a_full_thin_volume_ends_and_another_member_leads() {
     cluster.start_all();
     block_on(async {
         cluster.wait_serving().await;
-        assert_holds_on_every_node(&cluster, &ledger).await;
+        ledger.assert_holds(&cluster).await;
     });
     cluster.kill_and_check();
     drop((empty, larger));

@@ -13,13 +13,12 @@ use std::time::Duration;
 use nezha_api::errors::{ApiError, Reason};
 use nezha_api::v1::GcStatusResponse;
 use nezha_jepsen::cluster::disk::LoopDisk;
+use nezha_jepsen::cluster::programs::{program, run};
+use nezha_jepsen::cluster::{Cluster, Conn, SERVING_PATIENCE, block_on, eventually, retry};
 use tonic::Status;
 
-use crate::harness::client::Conn;
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::collection::with_small_segments;
-use crate::harness::process::{program, run};
-use crate::harness::{block_on, eventually, random, retry};
+use crate::harness::random;
 
 const VALUE_BYTES: usize = 9_000;
 const KEYS: u64 = 2_000;

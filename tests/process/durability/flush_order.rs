@@ -7,15 +7,13 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use nezha_jepsen::cluster::disk::LoopDisk;
+use nezha_jepsen::cluster::programs::kvd;
 use nezha_jepsen::cluster::trace::Tracer;
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on};
 use rustix::process::Signal;
 
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
-use crate::harness::ledger::Ledger;
-use crate::harness::load::Load;
-use crate::harness::process::kvd;
-use crate::harness::verify::faults_of;
-use crate::harness::{block_on, random};
+use crate::harness::load::Ledger;
+use crate::harness::random;
 use crate::integrity::corruption::log_files;
 
 /// Timeout of the flush.
@@ -51,8 +49,7 @@ pub fn fault_after_cut(program: PathBuf, env: &[(String, String)], seed: u64) ->
             &path,
         )
         .unwrap();
-        let others = vec![cluster.nodes[0].conn(), cluster.nodes[1].conn()];
-        let load = Load::start(others, &ledger, 0, 8, |_| 500);
+        let load = ledger.start(cluster.others(at), 8, |_| 500);
         load.wait_acknowledged(500, SERVING_PATIENCE).await;
         // The purge flushes the index up to the last applied entry. Its own record waits for the slow log, so
         // the call times out.
@@ -90,11 +87,7 @@ pub fn fault_after_cut(program: PathBuf, env: &[(String, String)], seed: u64) ->
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
-        cluster.wait_caught_up().await;
-        faults_of(&cluster.nodes[at].conn(), &ledger, &ledger.entries())
-            .await
-            .into_iter()
-            .next()
+        ledger.violations(&cluster).await.into_iter().next()
     });
     drop(cluster);
     fault

@@ -5,15 +5,13 @@
 
 use std::time::Duration;
 
+use nezha_jepsen::cluster::{Cluster, block_on};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 
-use crate::harness::cluster::Cluster;
-use crate::harness::ledger::Ledger;
-use crate::harness::load::Load;
-use crate::harness::verify::assert_holds_on_every_node;
-use crate::harness::{block_on, random};
+use crate::harness::load::Ledger;
+use crate::harness::random;
 
 const CLIENTS: usize = 24;
 /// Timeout of the writes between two kills. It allows for other load on the machine.
@@ -53,7 +51,7 @@ fn kills_lose_nothing_acknowledged() {
     let ledger = Ledger::new(seed);
     block_on(async {
         cluster.wait_serving().await;
-        let load = Load::start(cluster.conns(), &ledger, 0, CLIENTS, random::mixed_size);
+        let load = ledger.start(&cluster.nodes, CLIENTS, random::mixed_size);
         let between = ACKNOWLEDGED_AT_LEAST / plan.len();
         for target in &plan {
             load.wait_acknowledged(
@@ -78,14 +76,10 @@ fn kills_lose_nothing_acknowledged() {
         }
         let missing = ACKNOWLEDGED_AT_LEAST.saturating_sub(load.acknowledged());
         load.wait_acknowledged(missing, 4 * LOAD_PATIENCE).await;
-        load.stop().await;
-        let (acknowledged, failed, unknown) = ledger.counts();
-        println!(
-            "{} kills; {acknowledged} acknowledged, {failed} rejected, {unknown} unknown",
-            plan.len()
-        );
+        let acknowledged = load.stop().await;
+        println!("{} kills; {:?}", plan.len(), ledger.recorder.counts());
         assert!(plan.len() >= 20 && acknowledged >= ACKNOWLEDGED_AT_LEAST);
-        assert_holds_on_every_node(&cluster, &ledger).await;
+        ledger.assert_holds(&cluster).await;
     });
     cluster.kill_and_check();
 }

@@ -8,15 +8,13 @@
 use std::time::Duration;
 
 use nezha_jepsen::cluster::disk::LoopDisk;
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rustix::process::Signal;
 
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
-use crate::harness::ledger::Ledger;
-use crate::harness::load::Load;
-use crate::harness::verify::assert_holds_on_every_node;
-use crate::harness::{block_on, random};
+use crate::harness::load::Ledger;
+use crate::harness::random;
 
 const CUTS: u64 = 3;
 
@@ -41,7 +39,7 @@ fn power_cuts_lose_nothing_acknowledged() {
                 1 => (random::large_size, rng.random_range(200..500)),
                 _ => (random::mixed_size, rng.random_range(1_000..2_500)),
             };
-            let load = Load::start(cluster.conns(), &ledger, cut, 16, size_of);
+            let load = ledger.start(&cluster.nodes, 16, size_of);
             load.wait_acknowledged(count, SERVING_PATIENCE).await;
             if cut > 0 {
                 // Some power cuts must happen during index flushes and snapshots.
@@ -60,7 +58,7 @@ fn power_cuts_lose_nothing_acknowledged() {
             println!("cut {cut}: {acknowledged} acknowledged in this round");
             cluster.start_all();
             cluster.wait_serving().await;
-            assert_holds_on_every_node(&cluster, &ledger).await;
+            ledger.assert_holds(&cluster).await;
         });
     }
     cluster.kill_and_check();

@@ -10,15 +10,12 @@ use std::time::Duration;
 use nezha_api::etcd::kv_client::KvClient;
 use nezha_api::etcd::{DeleteRangeRequest, PutRequest};
 use nezha_api::v1::ScanRequest;
+use nezha_jepsen::cluster::{Cluster, Conn, SERVING_PATIENCE, STOP_PATIENCE, block_on};
 use rustix::process::Signal;
 use tonic::{Request, Status};
 
-use crate::harness::client::Conn;
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE, STOP_PATIENCE};
-use crate::harness::ledger::Ledger;
-use crate::harness::load::Load;
-use crate::harness::verify::assert_holds_on_every_node;
-use crate::harness::{block_on, random};
+use crate::harness::load::Ledger;
+use crate::harness::random;
 
 #[test]
 fn rolling_restart_by_sigterm() {
@@ -26,7 +23,7 @@ fn rolling_restart_by_sigterm() {
     let mut cluster = Cluster::serving_steadily(3);
     let ledger = Ledger::new(seed);
     block_on(async {
-        let load = Load::start(cluster.conns(), &ledger, 0, 8, random::mixed_size);
+        let load = ledger.start(&cluster.nodes, 8, random::mixed_size);
         for _ in 0..3 {
             load.wait_acknowledged(300, SERVING_PATIENCE).await;
             let leader = cluster.leader().await;
@@ -42,13 +39,13 @@ fn rolling_restart_by_sigterm() {
             cluster.wait_serving().await;
         }
         load.stop().await;
-        assert_holds_on_every_node(&cluster, &ledger).await;
+        ledger.assert_holds(&cluster).await;
     });
     cluster.stop_all();
     cluster.start_all();
     block_on(async {
         cluster.wait_serving().await;
-        assert_holds_on_every_node(&cluster, &ledger).await;
+        ledger.assert_holds(&cluster).await;
     });
     cluster.kill_and_check();
 }

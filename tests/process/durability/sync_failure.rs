@@ -3,12 +3,10 @@
 //! Method: strace makes the call fail with EIO under load, first in a follower, then in the leader. (I7)
 
 use nezha_jepsen::cluster::trace::Tracer;
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on};
 
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
-use crate::harness::ledger::Ledger;
-use crate::harness::load::Load;
-use crate::harness::verify::assert_holds_on_every_node;
-use crate::harness::{block_on, random};
+use crate::harness::load::Ledger;
+use crate::harness::random;
 
 const SYNC_FAILED: i32 = 11;
 
@@ -19,7 +17,7 @@ fn a_failed_fdatasync_stops_the_node_and_no_other() {
     let ledger = Ledger::new(seed);
     block_on(async {
         for (round, distance) in [(0, 1), (1, 0)] {
-            let load = Load::start(cluster.conns(), &ledger, round, 8, random::mixed_size);
+            let load = ledger.start(&cluster.nodes, 8, random::mixed_size);
             load.wait_acknowledged(200, SERVING_PATIENCE).await;
             let victim = (cluster.leader().await + distance) % 3;
             let output = cluster.root().join(format!("{round}.trace"));
@@ -36,7 +34,7 @@ fn a_failed_fdatasync_stops_the_node_and_no_other() {
             cluster.start_all();
             cluster.wait_serving().await;
             load.stop().await;
-            assert_holds_on_every_node(&cluster, &ledger).await;
+            ledger.assert_holds(&cluster).await;
         }
     });
     cluster.kill_and_check();

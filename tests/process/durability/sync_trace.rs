@@ -9,9 +9,9 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use nezha_jepsen::cluster::trace::{Syscall, SyscallKind, Tracer, durable_by, now};
+use nezha_jepsen::cluster::{Cluster, block_on};
 
-use crate::harness::cluster::Cluster;
-use crate::harness::{block_on, random};
+use crate::harness::random;
 
 const CLIENTS: usize = 15;
 const PUTS_PER_CLIENT: usize = 4;
@@ -88,6 +88,6 @@ pub fn early_acknowledgements(program: PathBuf, env: &[(String, String)], seed: 
 
 #[test]
 fn acknowledgements_follow_the_fdatasync_of_two_nodes() {
-    let early = early_acknowledgements(crate::harness::process::kvd(), &[], 8);
+    let early = early_acknowledgements(nezha_jepsen::cluster::programs::kvd(), &[], 8);
     assert!(early.is_empty(), "{early:#?}");
 }

@@ -3,17 +3,15 @@
 //! afterwards, and its applied state must not contain them. Then the other nodes elect a leader without the
 //! old one, which returns as a follower. The test compares every key on every node.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use crate::harness::client::Outcome;
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
-use crate::harness::ledger::{Ledger, Written};
-use crate::harness::load::Load;
-use crate::harness::process::kvd;
-use crate::harness::verify::faults_of;
-use crate::harness::{block_on, random};
+use nezha_checker::history::Outcome;
+use nezha_jepsen::cluster::programs::kvd;
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on};
+
+use crate::harness::load::Ledger;
+use crate::harness::random;
 
 /// Runs the test with the given binary. Lists uncommitted writes that were visible, and wrong keys.
 pub fn visible_uncommitted(program: PathBuf, env: &[(String, String)], seed: u64) -> Vec<String> {
@@ -27,14 +25,14 @@ pub fn visible_uncommitted(program: PathBuf, env: &[(String, String)], seed: u64
     block_on(async {
         cluster.wait_serving().await;
         let leader = cluster.leader().await;
-        let load = Load::start(vec![cluster.nodes[leader].conn()], &ledger, 0, 8, |_| 200);
+        let load = ledger.start([&cluster.nodes[leader]], 8, |_| 200);
         load.wait_acknowledged(50, SERVING_PATIENCE).await;
         for other in (0..3).filter(|i| *i != leader) {
             cluster.nodes[other].kill();
         }
         // Responses that are already on their way arrive. Afterwards the leader cannot commit anything.
         tokio::time::sleep(Duration::from_millis(1500)).await;
-        let stranded: Vec<Vec<u8>> = unknown(&ledger.entries());
+        let stranded = keys(&ledger, |outcome| matches!(outcome, Outcome::Unknown { .. }));
         println!("seed {seed}: {} uncommitted writes on the leader", stranded.len());
         assert!(
             !stranded.is_empty(),
@@ -44,49 +42,35 @@ pub fn visible_uncommitted(program: PathBuf, env: &[(String, String)], seed: u64
         cluster.nodes[leader].kill();
         load.stop().await;
         // Writes with late acknowledgements were committed before the followers died.
-        let answered = ledger.entries();
-        seen.retain(|key| !matches!(answered[key].outcome, Outcome::Acknowledged(_)));
+        let acknowledged = keys(&ledger, |outcome| matches!(outcome, Outcome::Ok { .. }));
+        seen.retain(|key| !acknowledged.contains(key));
         if !seen.is_empty() {
             let name = &cluster.nodes[leader].name;
-            let fault = |key: &Vec<u8>| {
-                let key = String::from_utf8_lossy(key);
-                format!("{name} returned {key}, which is not committed")
-            };
+            let fault = |key| format!("{name} returned {key}, which is not committed");
             return seen.iter().map(fault).collect::<Vec<String>>();
         }
         for other in (0..3).filter(|i| *i != leader) {
             cluster.nodes[other].start();
         }
         cluster.wait_serving().await;
-        let conns = cluster
-            .started()
-            .into_iter()
-            .map(|i| cluster.nodes[i].conn())
-            .collect();
-        let load = Load::start(conns, &ledger, 1, 8, |_| 200);
+        let load = ledger.start(cluster.started_nodes(), 8, |_| 200);
         load.wait_acknowledged(200, SERVING_PATIENCE).await;
         load.stop().await;
         cluster.start_all();
         cluster.wait_serving().await;
-        cluster.wait_caught_up().await;
-        let expected = ledger.entries();
-        let mut faults = Vec::new();
-        for i in 0..3 {
-            faults.extend(faults_of(&cluster.nodes[i].conn(), &ledger, &expected).await);
-        }
-        faults
+        ledger.violations(&cluster).await
     })
 }
 
-fn unknown(entries: &BTreeMap<Vec<u8>, Written>) -> Vec<Vec<u8>> {
-    let unknown = entries
-        .iter()
-        .filter(|(_, written)| written.outcome == Outcome::Unknown);
-    unknown.map(|(key, _)| key.clone()).collect()
+/// Returns the keys of the writes with such an outcome.
+fn keys(ledger: &Ledger, matches: fn(&Outcome) -> bool) -> Vec<String> {
+    let writes = ledger.recorder.history().operations.into_iter();
+    let writes = writes.filter(|write| matches(&write.outcome));
+    writes.map(|write| write.call.key().unwrap().to_owned()).collect()
 }
 
 /// Returns those of the keys that the applied state of a node contains.
-async fn visible(cluster: &Cluster, at: usize, keys: &[Vec<u8>]) -> Vec<Vec<u8>> {
+async fn visible(cluster: &Cluster, at: usize, keys: &[String]) -> Vec<String> {
     let conn = cluster.nodes[at].conn();
     let mut seen = Vec::new();
     for key in keys {

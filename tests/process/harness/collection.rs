@@ -1,11 +1,13 @@
 //! Clusters that produce much garbage, manual gc runs, and the gc statistics of the nodes.
 
-use nezha_api::v1::GcStatusResponse;
+use std::time::Duration;
 
-use super::cluster::{Cluster, SERVING_PATIENCE};
-use super::process::log_of;
+use nezha_api::v1::GcStatusResponse;
+use nezha_jepsen::cluster::process::log_of;
+use nezha_jepsen::cluster::{Cluster, Conn, SERVING_PATIENCE, eventually, retry};
+use tokio::task::JoinSet;
+
 use super::random;
-use super::{eventually, retry};
 
 /// Size of a log segment in these clusters: the minimum of the option.
 pub const SEGMENT_BYTES: u64 = 1 << 20;
@@ -140,5 +142,30 @@ pub async fn assert_filled(cluster: &Cluster, seed: u64, keys: u64, round: u64) 
             let same = got.value == fill_value(seed, &key, round);
             assert!(same, "{key} differs on n{}", i + 1);
         }
+    }
+}
+
+/// Tasks that request gc runs in the background.
+pub struct GcRequests(JoinSet<()>);
+
+impl GcRequests {
+    /// Requests gc runs from every node, each `pause` after the end of the last one: tests wait until a node
+    /// is idle.
+    pub fn start(conns: Vec<Conn>, pause: Duration) -> GcRequests {
+        GcRequests(JoinSet::from_iter(conns.into_iter().map(|conn| async move {
+            let conn = conn.patience(Duration::from_secs(2));
+            loop {
+                tokio::time::sleep(pause).await;
+                let status = conn.gc_status().await;
+                if status.is_ok_and(|status| !status.requested && status.job.is_none()) {
+                    tokio::time::sleep(pause).await;
+                    let _ = conn.gc_run().await;
+                }
+            }
+        })))
+    }
+
+    pub async fn stop(mut self) {
+        self.0.shutdown().await;
     }
 }

@@ -1,86 +1,127 @@
-//! Clients that write unique keys until they are stopped. Each sends its next write after the response to the
-//! last one.
+//! Runs the workload [`Writes`] of the fault harness, and its final reads and checks.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use rand::RngExt;
-use rand::rngs::StdRng;
-use tokio::task::JoinHandle;
+use nezha_api::v1::{Consistency, Row, ScanRequest};
+use nezha_jepsen::cluster::{Cluster, Node, eventually, tls};
+use nezha_jepsen::run::finals::{self, Extent};
+use nezha_jepsen::run::load::{self, Plan};
+use nezha_jepsen::run::replicas::{self, Replicas};
+use nezha_jepsen::workload::{Recorder, SizeOf, Workload, Writes};
+use tokio::runtime::Handle;
 
-use super::client::{Conn, Outcome, outcome};
-use super::ledger::Ledger;
-use super::random;
-
-/// A running load. [`Load::stop`] records the last responses in the ledger.
-pub struct Load {
-    stop: Arc<AtomicBool>,
-    acknowledged: Arc<AtomicUsize>,
-    clients: Vec<JoinHandle<()>>,
+/// The history of successive loads on the keys of one prefix.
+pub struct Ledger {
+    pub recorder: Arc<Recorder>,
+    writes: Writes,
+    /// Timeout of a write.
+    timeout: Duration,
+    seed: u64,
+    loads: AtomicU64,
 }
 
-/// Chooses the length of the next value.
-pub type SizeOf = fn(&mut StdRng) -> usize;
+/// Running clients. Each sends its next write after the response to the last one.
+pub struct Load {
+    clients: load::Load,
+    recorder: Arc<Recorder>,
+    /// Successful operations before the start.
+    earlier: u64,
+}
 
-impl Load {
-    /// Starts `clients` writers and distributes them over `conns`. `round` separates the keys of several
-    /// loads on one ledger.
-    pub fn start(conns: Vec<Conn>, ledger: &Ledger, round: u64, clients: usize, size_of: SizeOf) -> Load {
-        let stop = Arc::new(AtomicBool::new(false));
-        let acknowledged = Arc::new(AtomicUsize::new(0));
-        let clients = (0..clients)
-            .map(|client| {
-                let (stop, acknowledged, ledger) = (stop.clone(), acknowledged.clone(), ledger.clone());
-                let conns: Vec<Conn> = conns
-                    .iter()
-                    .map(|c| c.patience(Duration::from_secs(10)))
-                    .collect();
-                tokio::spawn(async move {
-                    let mut rng = random::rng(ledger.seed, (round << 20) + client as u64);
-                    let mut n = 0u64;
-                    while !stop.load(Ordering::Relaxed) {
-                        let key = format!("load/{round:03}/{client:03}/{n:08}").into_bytes();
-                        n += 1;
-                        let len = size_of(&mut rng);
-                        let value = ledger.value(&key, len);
-                        let conn = &conns[rng.random_range(0..conns.len())];
-                        ledger.sending(&key, len);
-                        let told = outcome(&conn.put(&key, value).await);
-                        ledger.answered(&key, told);
-                        match told {
-                            Outcome::Acknowledged(_) => {
-                                acknowledged.fetch_add(1, Ordering::Relaxed);
-                            }
-                            // Wait after a rejection, so that clients do not flood the cluster during an
-                            // election.
-                            _ => tokio::time::sleep(Duration::from_millis(20)).await,
-                        }
-                    }
-                })
-            })
-            .collect();
-        Load {
-            stop,
-            acknowledged,
-            clients,
+impl Ledger {
+    /// A ledger of clients that write each key once.
+    pub fn new(seed: u64) -> Ledger {
+        Ledger {
+            recorder: Arc::default(),
+            writes: Writes {
+                name: "load",
+                reused_keys: None,
+                size_of: |_| 0,
+            },
+            timeout: Duration::from_secs(10),
+            seed,
+            loads: AtomicU64::new(0),
         }
     }
 
+    /// A ledger of clients that each overwrite and delete so many keys. Their timeout is short, so that a
+    /// stopped node does not block them for long.
+    pub fn of_overwrites(seed: u64, keys: usize) -> Ledger {
+        let mut ledger = Ledger::new(seed);
+        ledger.writes.name = "churn";
+        ledger.writes.reused_keys = Some(keys);
+        ledger.timeout = Duration::from_secs(2);
+        ledger
+    }
+
+    /// Starts clients that write to `nodes`.
+    pub fn start<'a>(
+        &self,
+        nodes: impl IntoIterator<Item = &'a Node>,
+        clients: usize,
+        size_of: SizeOf,
+    ) -> Load {
+        let (names, endpoints): (Vec<_>, Vec<_>) = addresses(nodes).into_iter().unzip();
+        let number = self.loads.fetch_add(1, Ordering::Relaxed);
+        let plan = Plan {
+            seed: self.seed + (number << 32),
+            names: &names,
+            endpoints: &endpoints,
+            workloads: &[Arc::new(Writes {
+                size_of,
+                ..self.writes
+            })],
+            clients,
+            rate: u32::MAX,
+            label: number.to_string(),
+            dialer: tls::dialer(),
+            roaming: Some(self.timeout),
+        };
+        Load {
+            earlier: self.recorder.counts().ok.load(Ordering::Relaxed),
+            clients: load::Load::start(&Handle::current(), &plan, &self.recorder).unwrap(),
+            recorder: self.recorder.clone(),
+        }
+    }
+
+    /// Waits until all started nodes have caught up, reads all keys from each, and checks the history. The
+    /// clients must be stopped.
+    pub async fn violations(&self, cluster: &Cluster) -> Vec<String> {
+        cluster.wait_caught_up().await;
+        let workloads: [Arc<dyn Workload>; 1] = [Arc::new(self.writes)];
+        let (members, dialer) = (addresses(cluster.started_nodes()), tls::dialer());
+        let unread = finals::read(&self.recorder, &workloads, &members, Extent::Scans, &dialer).await;
+        let report = nezha_checker::check(&self.recorder.history(), &Default::default());
+        let mut violations = [unread.unwrap(), report.undecided].concat();
+        violations.extend(report.findings.into_iter().map(|finding| finding.text));
+        if report.counts["of these without a final read"] > 0 {
+            violations.push(format!("keys were not read: {:?}", report.counts));
+        }
+        violations
+    }
+
+    /// Asserts that there are no [`Ledger::violations`].
+    pub async fn assert_holds(&self, cluster: &Cluster) {
+        let violations = self.violations(cluster).await;
+        assert!(violations.is_empty(), "seed {}: {violations:#?}", self.seed);
+    }
+}
+
+impl Load {
     /// Number of acknowledged writes so far.
     pub fn acknowledged(&self) -> usize {
-        self.acknowledged.load(Ordering::Relaxed)
+        (self.recorder.counts().ok.load(Ordering::Relaxed) - self.earlier) as usize
     }
 
     /// Waits until `more` further writes are acknowledged.
     pub async fn wait_acknowledged(&self, more: usize, patience: Duration) {
         let goal = self.acknowledged() + more;
-        super::eventually("acknowledged writes", patience, || async {
-            let now = self.acknowledged();
-            if now >= goal {
-                Ok(())
-            } else {
-                Err(format!("{now} of {goal}"))
+        eventually("acknowledged writes", patience, || async {
+            match self.acknowledged() {
+                now if now >= goal => Ok(()),
+                now => Err(format!("{now} of {goal}")),
             }
         })
         .await;
@@ -88,10 +129,35 @@ impl Load {
 
     /// Stops the clients after their current calls. Returns the number of acknowledged writes.
     pub async fn stop(self) -> usize {
-        self.stop.store(true, Ordering::Relaxed);
-        for client in self.clients {
-            client.await.expect("a client must not panic");
-        }
-        self.acknowledged.load(Ordering::Relaxed)
+        self.clients.stop().await.unwrap();
+        (self.recorder.counts().ok.load(Ordering::Relaxed) - self.earlier) as usize
     }
+}
+
+fn addresses<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> Vec<(String, String)> {
+    Vec::from_iter(
+        nodes
+            .into_iter()
+            .map(|node| (node.name.clone(), node.client.clone())),
+    )
+}
+
+/// Waits until all started nodes have caught up, and asserts that their replicas are equal. Returns the rows.
+pub async fn assert_same_on_every_node(cluster: &Cluster) -> Vec<Row> {
+    cluster.wait_caught_up().await;
+    let compared = replicas::compare(&addresses(cluster.started_nodes()))
+        .await
+        .unwrap();
+    assert!(matches!(compared, Replicas::Equal { .. }), "{compared:?}");
+    let all = ScanRequest {
+        consistency: Consistency::Stale as i32,
+        ..ScanRequest::default()
+    };
+    let (rows, last) = cluster.nodes[cluster.started()[0]]
+        .conn()
+        .scan(all)
+        .await
+        .unwrap();
+    assert!(!last.more);
+    rows
 }

@@ -2,8 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::cluster::{Cluster, Node, SERVING_PATIENCE};
-use super::eventually;
+use nezha_jepsen::cluster::{Cluster, Node, SERVING_PATIENCE, eventually};
 
 /// Describes `count` nodes m-0, m-1, ..., of which the first `initial` create the cluster. The size is
 /// `initial`.

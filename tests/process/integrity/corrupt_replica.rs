@@ -9,11 +9,10 @@
 use std::path::{Path, PathBuf};
 
 use nezha_api::v1::StatusResponse;
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on, eventually, retry};
 
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::collection;
 use crate::harness::random::{seed, value_of};
-use crate::harness::{block_on, eventually, retry};
 use crate::integrity::corruption::{Spot, find, log_files};
 use crate::integrity::marks::wait_status;
 use crate::integrity::replicas::check_replicas;

@@ -7,11 +7,9 @@
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use nezha_jepsen::cluster::{Cluster, assert_refused, block_on};
 use tonic::Code;
 
-use crate::harness::block_on;
-use crate::harness::client::assert_refused;
-use crate::harness::cluster::Cluster;
 use crate::harness::membership::wait_logged;
 use crate::harness::random::{seed, value_of};
 

@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-use crate::harness::block_on;
-use crate::harness::cluster::Cluster;
-use crate::harness::process::{kvd, run};
+use nezha_jepsen::cluster::programs::{kvd, run};
+use nezha_jepsen::cluster::{Cluster, block_on};
+
 use crate::integrity::corruption::{find, log_files};
 
 const DATA_CORRUPT: i32 = 12;

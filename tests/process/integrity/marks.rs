@@ -6,14 +6,12 @@
 use nezha_api::etcd::kv_client::KvClient;
 use nezha_api::etcd::{RangeRequest, WatchCreateRequest};
 use nezha_api::v1::{Consistency, ScanRequest, StatusResponse};
+use nezha_jepsen::cluster::programs::planted_kvd;
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, assert_refused, block_on, eventually, retry};
 use tonic::Code;
 
 use crate::api::watches::WatchStream;
-use crate::harness::client::assert_refused;
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
-use crate::harness::process::planted_kvd;
 use crate::harness::random::seed;
-use crate::harness::{block_on, eventually, retry};
 use crate::integrity::corruption::{self, find, log_files};
 
 /// Starts a member with the key `k`. Its snapshots lack this key.

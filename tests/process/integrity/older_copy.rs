@@ -6,10 +6,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use nezha_jepsen::cluster::{Cluster, block_on, retry};
 use rustix::process::Signal;
-
-use crate::harness::cluster::Cluster;
-use crate::harness::{block_on, retry};
 
 const REFUSED: i32 = 13;
 const CONFLICT: i32 = 16;

@@ -6,11 +6,9 @@
 use std::time::{Duration, Instant};
 
 use nezha_api::v1::GetResponse;
+use nezha_jepsen::cluster::programs::{kvd, run};
+use nezha_jepsen::cluster::{Cluster, Conn, SERVING_PATIENCE, block_on, eventually, retry};
 
-use crate::harness::client::Conn;
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
-use crate::harness::process::{kvd, run};
-use crate::harness::{block_on, eventually, retry};
 use crate::integrity::older_copy::copy;
 
 fn recover(dir: &std::path::Path) -> (i32, String) {

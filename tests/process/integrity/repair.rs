@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Instant;
 
 use nezha_api::v1::StatusResponse;
+use nezha_jepsen::cluster::{Cluster, Node, SERVING_PATIENCE, assert_refused, block_on, eventually, retry};
 use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
@@ -15,11 +16,9 @@ use tonic::Code;
 use super::corrupt_replica::value_files;
 use super::corruption::{Spot, VALUES, filled, find, key, log_files, value};
 use super::marks::wait_status;
-use crate::harness::client::assert_refused;
-use crate::harness::cluster::{Cluster, Node, SERVING_PATIENCE};
+use crate::harness::collection;
 use crate::harness::membership::{automate, describe, has_logged, members, wait_logged};
 use crate::harness::random::{rng, seed};
-use crate::harness::{block_on, collection, eventually, retry};
 use crate::operations::monitoring::http;
 
 /// Parts of the paths of each kind of file with checksums.

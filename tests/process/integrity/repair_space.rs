@@ -3,13 +3,13 @@
 //! Method: the disk has space for the copy of a segment, but not for the flush of the index after it.
 
 use nezha_jepsen::cluster::disk::LoopDisk;
+use nezha_jepsen::cluster::{block_on, retry};
 
 use super::corrupt_replica::value_files;
 use super::corruption::{VALUES, key, value};
 use super::repair::{assert_serves, flip_record, start, wait_intact};
 use crate::harness::membership::wait_logged;
 use crate::harness::random::{rng, seed};
-use crate::harness::{block_on, retry};
 
 #[test]
 fn a_full_follower_delays_its_repair_but_no_backup() {

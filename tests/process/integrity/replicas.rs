@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
-use crate::harness::ledger::Ledger;
-use crate::harness::load::Load;
-use crate::harness::process::{program, run};
-use crate::harness::{block_on, eventually, random, retry};
+use nezha_jepsen::cluster::programs::{program, run};
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on, eventually, retry};
+
+use crate::harness::load::Ledger;
+use crate::harness::random;
 
 /// Timeout of the check. It only matters for a failing test.
 const CHECK_PATIENCE: Duration = Duration::from_secs(120);
@@ -33,7 +33,7 @@ fn replicas_are_equal_while_they_are_written_to() {
     let ledger = Ledger::new(seed);
     block_on(async {
         cluster.wait_serving().await;
-        let load = Load::start(cluster.conns(), &ledger, 0, 8, random::mixed_size);
+        let load = ledger.start(&cluster.nodes, 8, random::mixed_size);
         load.wait_acknowledged(1_000, SERVING_PATIENCE).await;
         // Gc moves values of this node to sorted segments in the background.
         let collecting = cluster.nodes[0].conn();

@@ -6,14 +6,13 @@
 use bytes::Bytes;
 use nezha_api::v1::precondition::Condition;
 use nezha_api::v1::{GetRequest, PutResponse, ResponseHeader, ScanRequest};
+use nezha_jepsen::cluster::{Cluster, Conn, assert_refused, block_on};
 use rand::RngExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::Code;
 
-use crate::harness::client::{Conn, assert_refused};
-use crate::harness::cluster::Cluster;
-use crate::harness::{block_on, random};
+use crate::harness::random;
 
 const KEY_BYTES_MAX: usize = 8 << 10;
 const VALUE_BYTES_MAX: usize = 16 << 20;

@@ -4,8 +4,7 @@
 
 use std::time::Duration;
 
-use crate::harness::block_on;
-use crate::harness::cluster::Cluster;
+use nezha_jepsen::cluster::{Cluster, block_on};
 
 /// Heartbeats, checks of files and disks, and the timers of the runtime cause about a hundred waits.
 const SLEEPS_PER_SECOND_MAX: u64 = 300;

@@ -15,6 +15,7 @@ use nezha_api::etcd::range_request::{SortOrder, SortTarget};
 use nezha_api::etcd::request_op::Request as Operation;
 use nezha_api::etcd::response_op::Response as OperationResponse;
 use nezha_api::etcd::{Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse};
+use nezha_jepsen::cluster::{Cluster, Conn, block_on};
 use prost::Message;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -26,9 +27,6 @@ use tower::ServiceExt;
 
 use crate::api::followers::slow_down;
 use crate::api::watches::WatchStream;
-use crate::harness::block_on;
-use crate::harness::client::Conn;
-use crate::harness::cluster::Cluster;
 use crate::harness::membership::wait_logged;
 use crate::harness::random::value_of;
 use crate::integrity::corruption::{find, log_files};

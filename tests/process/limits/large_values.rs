@@ -4,8 +4,8 @@
 //! copy of each value, and checks that no node has logged a transport error. A second test does the same with
 //! one value of 64 MiB, through the log and through a snapshot.
 
-use crate::harness::block_on;
-use crate::harness::cluster::Cluster;
+use nezha_jepsen::cluster::{Cluster, block_on};
+
 use crate::harness::membership::wait_logged;
 use crate::harness::random::{seed, value_of};
 

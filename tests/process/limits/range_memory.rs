@@ -7,11 +7,9 @@ use std::time::Duration;
 
 use etcd_client::{Client, Compare, CompareOp, Error, GetOptions, KvClient, Txn, TxnOp, TxnOpResponse};
 use futures::future::join_all;
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on, eventually};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
-use crate::harness::{block_on, eventually};
 
 /// Together 31 MB: more than the buffers of a connection.
 const KEYS: usize = 128 * 60;

@@ -9,14 +9,12 @@ use futures::TryStreamExt;
 use futures::future::join_all;
 use nezha_api::etcd::range_request::{SortOrder, SortTarget};
 use nezha_api::etcd::{CompactionRequest, RangeRequest, RangeResponse, RangeStreamResponse};
+use nezha_jepsen::cluster::{Cluster, Conn, block_on};
 use prost::Message;
 use tonic::{Code, Status, Streaming};
 
 use super::large_ranges::{all_keys, client, fill, key, value};
 use crate::api::followers::slow_down;
-use crate::harness::block_on;
-use crate::harness::client::Conn;
-use crate::harness::cluster::Cluster;
 use crate::harness::membership::wait_logged;
 
 type Change<'a> = &'a dyn Fn(&mut RangeRequest);

@@ -6,12 +6,11 @@
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use nezha_jepsen::cluster::programs::program;
+use nezha_jepsen::cluster::{Cluster, block_on};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use crate::harness::block_on;
-use crate::harness::cluster::Cluster;
-use crate::harness::process::program;
 use crate::harness::random::{seed, value_of};
 
 const VALUE_BYTES: usize = 600_000;

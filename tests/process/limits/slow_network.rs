@@ -7,11 +7,9 @@ use std::time::{Duration, Instant};
 
 use nezha_api::v1::Consistency;
 use nezha_client::{Client, ClientOptions};
-use nezha_jepsen::cluster::{CLIENT_PORT, Network, PEER_PORT, tls};
+use nezha_jepsen::cluster::{CLIENT_PORT, Cluster, Conn, Network, PEER_PORT, block_on, tls};
 
-use crate::harness::client::Conn;
-use crate::harness::cluster::Cluster;
-use crate::harness::{block_on, random};
+use crate::harness::random;
 
 /// Bandwidth of the leader to each follower, in bytes per second.
 const BANDWIDTH: u64 = 200_000;

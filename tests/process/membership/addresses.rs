@@ -6,12 +6,11 @@
 use std::time::Duration;
 
 use nezha_client::{Client, ClientOptions, Condition};
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on, eventually};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
 use crate::auth::session::Session;
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
-use crate::harness::{block_on, eventually};
 
 /// A name that the test can point to any address.
 struct Name {

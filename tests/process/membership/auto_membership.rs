@@ -8,17 +8,15 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use nezha_jepsen::cluster::disk::TinyDisk;
+use nezha_jepsen::cluster::programs::{kvd, run};
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on, eventually};
 use rustix::process::Signal;
 
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
-use crate::harness::ledger::Ledger;
-use crate::harness::load::Load;
+use crate::harness::load::{Ledger, Load};
 use crate::harness::membership::{
     automate, describe, has_logged, members, resize, size_file, wait_logged, wait_members, wipe,
 };
-use crate::harness::process::{kvd, run};
-use crate::harness::verify::assert_holds_on_every_node;
-use crate::harness::{block_on, eventually, random};
+use crate::harness::random;
 use crate::integrity::corruption;
 use crate::operations::monitoring::http;
 
@@ -49,7 +47,7 @@ async fn remove(cluster: &Cluster, member: &str) {
 
 /// Starts two clients that write to the first three nodes.
 fn load(cluster: &Cluster, ledger: &Ledger) -> Load {
-    Load::start(cluster.conns()[..3].to_vec(), ledger, 0, 2, |_| 100)
+    ledger.start(&cluster.nodes[..3], 2, |_| 100)
 }
 
 #[test]
@@ -72,7 +70,7 @@ fn a_member_that_lost_its_disk_replaces_itself() {
         cluster.start_all();
         cluster.wait_serving().await;
         assert_eq!(members(&cluster).await, "m-0=5 m-1=2 m-2=3");
-        assert_holds_on_every_node(&cluster, &ledger).await;
+        ledger.assert_holds(&cluster).await;
     });
     cluster.kill_and_check();
 }
@@ -285,7 +283,7 @@ fn scaling_adds_and_removes_members_in_order() {
         wait_members(&cluster, "m-0=1 m-1=2 m-2=3 m-3=8 m-4=9").await;
         load.wait_acknowledged(100, SERVING_PATIENCE).await;
         load.stop().await;
-        assert_holds_on_every_node(&cluster, &ledger).await;
+        ledger.assert_holds(&cluster).await;
     });
     cluster.kill_and_check();
 }

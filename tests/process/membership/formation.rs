@@ -1,8 +1,8 @@
 //! Goal: empty members create no cluster while its data exists, and each new cluster has its own id.
 //! Method: each test deletes the data directories of all initial members, and starts them again.
 
-use crate::harness::block_on;
-use crate::harness::cluster::{Cluster, Node};
+use nezha_jepsen::cluster::{Cluster, Node, block_on};
+
 use crate::harness::membership::{wait_logged, wait_members, wipe};
 
 fn has_identity(node: &Node) -> bool {

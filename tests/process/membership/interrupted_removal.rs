@@ -5,10 +5,9 @@
 use std::time::Duration;
 
 use nezha_jepsen::cluster::trace::Tracer;
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on, eventually};
 
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::harness::membership::{describe, wait_members};
-use crate::harness::{block_on, eventually};
 
 /// Leaves a joint configuration that removes the last of three members.
 async fn interrupt_removal(cluster: &mut Cluster) {

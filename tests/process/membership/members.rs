@@ -7,24 +7,17 @@ use std::time::Duration;
 
 use nezha_api::errors::{ApiError, Reason};
 use nezha_api::v1::{Member, Role};
+use nezha_jepsen::cluster::{Cluster, Node, SERVING_PATIENCE, STEADY_CAMPAIGN, block_on, eventually, retry};
 use rustix::process::Signal;
 
-use crate::harness::cluster::{Cluster, Node, SERVING_PATIENCE, STEADY_CAMPAIGN};
-use crate::harness::ledger::Ledger;
-use crate::harness::load::Load;
-use crate::harness::verify::{assert_holds_on_every_node, faults_of};
-use crate::harness::{block_on, eventually, random, retry};
+use crate::harness::load::Ledger;
+use crate::harness::random;
 
 /// Exit code of a member that the cluster rejects.
 const REFUSED: i32 = 13;
 
-async fn write(cluster: &Cluster, ledger: &Ledger, round: u64, writes: usize) {
-    let conns = cluster
-        .started()
-        .into_iter()
-        .map(|i| cluster.nodes[i].conn())
-        .collect();
-    let load = Load::start(conns, ledger, round, 8, random::mixed_size);
+async fn write(cluster: &Cluster, ledger: &Ledger, writes: usize) {
+    let load = ledger.start(cluster.started_nodes(), 8, random::mixed_size);
     load.wait_acknowledged(writes, SERVING_PATIENCE).await;
     load.stop().await;
 }
@@ -52,7 +45,7 @@ fn a_new_node_catches_up_behind_a_purge_and_is_promoted() {
     let mut cluster = Cluster::serving_steadily(3);
     let ledger = Ledger::new(seed);
     block_on(async {
-        write(&cluster, &ledger, 0, 3_000).await;
+        write(&cluster, &ledger, 3_000).await;
         cluster.wait_caught_up().await;
         for i in 0..3 {
             let purged = cluster.nodes[i].conn().purge(0).await.unwrap().purged_index;
@@ -63,8 +56,8 @@ fn a_new_node_catches_up_behind_a_purge_and_is_promoted() {
             assert!(status.purged_index <= status.flushed_index, "I4");
         }
         // Nodes still serve values in purged segments, because the log is also the value log.
-        assert_holds_on_every_node(&cluster, &ledger).await;
-        write(&cluster, &ledger, 1, 500).await;
+        ledger.assert_holds(&cluster).await;
+        write(&cluster, &ledger, 500).await;
 
         let at = cluster.describe_joiner();
         let (name, peer, client) = {
@@ -77,12 +70,12 @@ fn a_new_node_catches_up_behind_a_purge_and_is_promoted() {
             .await
             .unwrap();
         assert_eq!((added.id, added.name.as_str(), added.voter), (4, "n4", false));
-        let load = Load::start(cluster.conns()[..3].to_vec(), &ledger, 2, 8, random::mixed_size);
+        let load = ledger.start(&cluster.nodes[..3], 8, random::mixed_size);
         cluster.nodes[at].start();
         cluster.wait_node_serving(at).await;
         load.wait_acknowledged(500, SERVING_PATIENCE).await;
         load.stop().await;
-        assert_holds_on_every_node(&cluster, &ledger).await;
+        ledger.assert_holds(&cluster).await;
         let status = cluster.status(at).await;
         assert_eq!(status.role(), Role::Learner);
         assert!(
@@ -97,15 +90,15 @@ fn a_new_node_catches_up_behind_a_purge_and_is_promoted() {
         let leader = cluster.leader().await;
         let victim = (0..3).find(|i| *i != leader).unwrap();
         cluster.nodes[victim].kill();
-        write(&cluster, &ledger, 3, 300).await;
+        write(&cluster, &ledger, 300).await;
         cluster.start_all();
         cluster.wait_serving().await;
-        assert_holds_on_every_node(&cluster, &ledger).await;
+        ledger.assert_holds(&cluster).await;
         // The files of the snapshot survive a crash of the receiver.
         cluster.nodes[at].kill();
         cluster.start_all();
         cluster.wait_serving().await;
-        assert_holds_on_every_node(&cluster, &ledger).await;
+        ledger.assert_holds(&cluster).await;
     });
     cluster.kill_and_check();
 }
@@ -165,14 +158,14 @@ fn a_removed_node_stays_out_and_leadership_moves_on_request() {
     let mut cluster = Cluster::serving_steadily(3);
     let ledger = Ledger::new(seed);
     block_on(async {
-        write(&cluster, &ledger, 0, 300).await;
+        write(&cluster, &ledger, 300).await;
         for _ in 0..3 {
             let from = cluster.leader().await;
             let to = (from + 1) % 3;
             // The node that receives the request is neither the old nor the new leader.
             cluster.transfer_leader((from + 2) % 3, to).await;
             assert_eq!(cluster.leader().await, to);
-            write(&cluster, &ledger, 10 + from as u64, 100).await;
+            write(&cluster, &ledger, 100).await;
         }
         // Without a target, the leader chooses one.
         let from = cluster.leader().await;
@@ -206,12 +199,7 @@ fn a_removed_node_stays_out_and_leadership_moves_on_request() {
             );
             cluster.nodes[out].start();
         }
-        let before = ledger.entries();
-        let rest: Vec<_> = (0..3)
-            .filter(|i| *i != out)
-            .map(|i| cluster.nodes[i].conn())
-            .collect();
-        let load = Load::start(rest.clone(), &ledger, 20, 8, random::mixed_size);
+        let load = ledger.start(cluster.others(out), 8, random::mixed_size);
         load.wait_acknowledged(2_000, SERVING_PATIENCE).await;
         load.stop().await;
         // Wait for the time after which a removed member could have started an election.
@@ -223,15 +211,7 @@ fn a_removed_node_stays_out_and_leadership_moves_on_request() {
         );
         assert_eq!(members(&cluster, leader).await.len(), 2);
         assert_eq!(cluster.nodes[out].ends().0, REFUSED);
-        assert!(ledger.entries().len() > before.len());
-        for conn in rest {
-            let faults = faults_of(&conn, &ledger, &before).await;
-            assert!(
-                faults.iter().all(|f| f.ends_with("was never written")),
-                "{faults:?}"
-            );
-        }
-        assert_holds_on_every_node(&cluster, &ledger).await;
+        ledger.assert_holds(&cluster).await;
     });
     cluster.kill_and_check();
 }
@@ -242,7 +222,7 @@ fn a_wiped_directory_is_refused_under_its_old_name() {
     let mut cluster = Cluster::serving_steadily(3);
     let ledger = Ledger::new(seed);
     block_on(async {
-        write(&cluster, &ledger, 0, 300).await;
+        write(&cluster, &ledger, 300).await;
         let leader = cluster.leader().await;
         let wiped = (leader + 1) % 3;
         let name = cluster.nodes[wiped].name.clone();
@@ -262,7 +242,7 @@ fn a_wiped_directory_is_refused_under_its_old_name() {
         // A second start does not help.
         cluster.nodes[wiped].start();
         assert_eq!(cluster.nodes[wiped].ends().0, 13);
-        write(&cluster, &ledger, 1, 300).await;
+        write(&cluster, &ledger, 300).await;
 
         // The steps in the error message work.
         let asked = cluster.nodes[leader].conn();
@@ -277,8 +257,8 @@ fn a_wiped_directory_is_refused_under_its_old_name() {
         cluster.nodes[at].start();
         cluster.wait_node_serving(at).await;
         promote(&cluster, leader, &name).await;
-        write(&cluster, &ledger, 2, 300).await;
-        assert_holds_on_every_node(&cluster, &ledger).await;
+        write(&cluster, &ledger, 300).await;
+        ledger.assert_holds(&cluster).await;
     });
 }
 

@@ -3,13 +3,10 @@
 //! Method: each node runs in its own network namespace. The test cuts links under load and then compares all
 //! keys.
 
-use nezha_jepsen::cluster::{Network, Side};
+use nezha_jepsen::cluster::{Cluster, Network, SERVING_PATIENCE, STEADY_CAMPAIGN, Side, block_on};
 
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE, STEADY_CAMPAIGN};
-use crate::harness::ledger::Ledger;
-use crate::harness::load::Load;
-use crate::harness::verify::assert_holds_on_every_node;
-use crate::harness::{block_on, random};
+use crate::harness::load::Ledger;
+use crate::harness::random;
 
 #[test]
 fn a_node_that_was_cut_off_rejoins() {
@@ -26,7 +23,7 @@ fn a_node_that_was_cut_off_rejoins() {
             isolate_a_follower(&network, &cluster, &ledger, 3, Network::links_of).await;
             // A node that only sends repeats its elections. Nodes that have a leader must not vote for it.
             isolate_a_follower(&network, &cluster, &ledger, 4, Network::links_to).await;
-            assert_holds_on_every_node(&cluster, &ledger).await;
+            ledger.assert_holds(&cluster).await;
         });
         cluster.kill_and_check();
     });
@@ -35,16 +32,12 @@ fn a_node_that_was_cut_off_rejoins() {
 
 /// The other two nodes elect a leader and serve. After the partition the old leader follows the new one.
 async fn cut_the_leader(network: &Network, cluster: &Cluster, ledger: &Ledger) {
-    let load = Load::start(cluster.conns(), ledger, 1, 8, random::mixed_size);
+    let load = ledger.start(&cluster.nodes, 8, random::mixed_size);
     load.wait_acknowledged(300, SERVING_PATIENCE).await;
     let old = cluster.leader().await;
     network.cut_all(&network.links_of(old)).unwrap();
     load.stop().await;
-    let others: Vec<_> = (0..3)
-        .filter(|i| *i != old)
-        .map(|i| cluster.nodes[i].conn())
-        .collect();
-    let load = Load::start(others, ledger, 2, 8, random::mixed_size);
+    let load = ledger.start(cluster.others(old), 8, random::mixed_size);
     load.wait_acknowledged(300, SERVING_PATIENCE).await;
     load.stop().await;
     let new = cluster.leader().await;
@@ -71,8 +64,7 @@ async fn isolate_a_follower(
     let term = cluster.status(leader).await.header.unwrap().term;
     let away = (leader + 1 + round as usize % 2) % 3;
     network.cut_all(&links(network, away)).unwrap();
-    let others = (0..3).filter(|i| *i != away).map(|i| cluster.nodes[i].conn());
-    let load = Load::start(others.collect(), ledger, round, 8, random::mixed_size);
+    let load = ledger.start(cluster.others(away), 8, random::mixed_size);
     load.wait_acknowledged(1_000, SERVING_PATIENCE).await;
     load.stop().await;
     // Wait until the follower has started an election.

@@ -1,11 +1,11 @@
 //! Goal: a read replica serves reads and watches, never becomes a voter, and blocks no change of the voters.
 //! Method: the tests add one with `--auto-membership` or with kvctl, and compare the members after each step.
 
+use nezha_jepsen::cluster::programs::{kvd, run};
+use nezha_jepsen::cluster::{Cluster, Node, SERVING_PATIENCE, block_on, eventually};
+
 use crate::api::watches::WatchStream;
-use crate::harness::cluster::{Cluster, Node, SERVING_PATIENCE};
 use crate::harness::membership::{describe, resize, wait_logged, wait_members, wipe};
-use crate::harness::process::{kvd, run};
-use crate::harness::{block_on, eventually};
 use crate::operations::monitoring::http;
 
 /// Position of the read replica in [`with_reader`].

@@ -8,10 +8,9 @@
 use std::time::Duration;
 
 use futures::StreamExt;
-use nezha_jepsen::cluster::Network;
+use nezha_jepsen::cluster::{Cluster, Network, SERVING_PATIENCE, block_on, eventually};
 
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
-use crate::harness::{block_on, eventually, random};
+use crate::harness::random;
 
 const VALUE_BYTES: usize = 100_000;
 /// About 80 MB, which take five seconds with the rate limit.

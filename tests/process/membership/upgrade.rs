@@ -6,15 +6,13 @@
 use nezha_api::etcd::alarm_request::AlarmAction;
 use nezha_api::etcd::maintenance_client::MaintenanceClient;
 use nezha_api::etcd::{AlarmRequest, AlarmType};
+use nezha_jepsen::cluster::programs::{kvd, planted_kvd};
+use nezha_jepsen::cluster::{Cluster, Node, SERVING_PATIENCE, block_on, eventually};
 use tonic::Status;
 
-use crate::harness::cluster::{Cluster, Node, SERVING_PATIENCE};
 use crate::harness::collection::logged;
-use crate::harness::ledger::Ledger;
-use crate::harness::load::Load;
-use crate::harness::process::{kvd, planted_kvd};
-use crate::harness::verify::assert_holds_on_every_node;
-use crate::harness::{block_on, eventually, random};
+use crate::harness::load::Ledger;
+use crate::harness::random;
 
 async fn start_next_build(cluster: &mut Cluster, i: usize) {
     let node = &mut cluster.nodes[i];
@@ -83,7 +81,7 @@ fn the_feature_level_rises_when_the_last_member_is_upgraded() {
         let learner = add_learner(&mut cluster).await;
         cluster.nodes[learner].start();
         cluster.wait_serving().await;
-        let load = Load::start(cluster.conns(), &ledger, 0, 2, |_| 300);
+        let load = ledger.start(&cluster.nodes, 2, |_| 300);
         for voter in 0..3 {
             cluster.nodes[voter].stop();
             start_next_build(&mut cluster, voter).await;
@@ -119,6 +117,6 @@ fn the_feature_level_rises_when_the_last_member_is_upgraded() {
             wait_level(&cluster, old + 1).await;
             cluster.purge_all().await;
         }
-        assert_holds_on_every_node(&cluster, &ledger).await;
+        ledger.assert_holds(&cluster).await;
     });
 }

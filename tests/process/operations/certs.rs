@@ -7,16 +7,14 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use futures::future::join_all;
-use nezha_jepsen::cluster::tls;
+use nezha_jepsen::cluster::programs::{kvd, run};
+use nezha_jepsen::cluster::{Cluster, block_on, eventually, tls};
 use nezha_transport::{Authority, ConnectorOptions, Http2Stream, TlsConnector};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use crate::harness::cluster::Cluster;
 use crate::harness::membership::wait_logged;
-use crate::harness::process::{kvd, run};
-use crate::harness::{block_on, eventually};
 
 /// Shorter than the timeout of a connection without progress, which would also close it.
 const PATIENCE: Duration = Duration::from_secs(30);

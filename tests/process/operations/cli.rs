@@ -4,9 +4,8 @@
 use std::io::Write;
 use std::process::Stdio;
 
-use crate::harness::block_on;
-use crate::harness::cluster::Cluster;
-use crate::harness::process::{command, program};
+use nezha_jepsen::cluster::programs::{command, program};
+use nezha_jepsen::cluster::{Cluster, block_on};
 
 /// Regression test: `kvctl ... | head` caused a panic. A full disk is harder to handle, because writes fail
 /// but the output stays open.

@@ -5,12 +5,8 @@ use futures::{StreamExt, stream};
 use nezha_api::etcd::{LeaseGrantRequest, WatchCreateRequest};
 use nezha_api::v1::lease_service_client::LeaseServiceClient;
 use nezha_client::{Client, ClientOptions};
-use nezha_jepsen::cluster::tls;
+use nezha_jepsen::cluster::{Cluster, Conn, Node, SERVING_PATIENCE, block_on, tls};
 use serde_json::Value;
-
-use crate::harness::block_on;
-use crate::harness::client::Conn;
-use crate::harness::cluster::{Cluster, Node, SERVING_PATIENCE};
 
 fn client(node: &Node) -> Client {
     let options = ClientOptions {

@@ -4,10 +4,9 @@
 
 use nezha_api::etcd::PutRequest;
 use nezha_api::etcd::kv_client::KvClient;
+use nezha_jepsen::cluster::{Cluster, Node, SERVING_PATIENCE, block_on, eventually};
 
 use super::monitoring::http;
-use crate::harness::cluster::{Cluster, Node, SERVING_PATIENCE};
-use crate::harness::{block_on, eventually};
 
 const PUTS: &str = r#"grpc_method="Put" grpc_service="etcdserverpb.KV" grpc_type="unary""#;
 const VALUE_BYTES: usize = 1 << 20;

@@ -3,11 +3,10 @@
 
 use std::path::Path;
 
+use nezha_jepsen::cluster::process::Process;
+use nezha_jepsen::cluster::programs::kvd;
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on, eventually};
 use tokio::io::AsyncWriteExt;
-
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
-use crate::harness::process::{Process, kvd};
-use crate::harness::{block_on, eventually};
 
 const WRONG_DIRECTORY: i32 = 13;
 

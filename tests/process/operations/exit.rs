@@ -1,11 +1,10 @@
 //! Goal: kvd exits without running static destructors, because its threads may still use RocksDB.
 //! Method: the destructor of a preloaded library aborts the process.
 
+use nezha_jepsen::cluster::Cluster;
 use nezha_jepsen::cluster::trace::Tracer;
-
 use nezha_jepsen::cluster::wall_clock::build_preload_library;
 
-use crate::harness::cluster::Cluster;
 use crate::integrity::corruption::log_files;
 
 const LIBRARY: &str = "

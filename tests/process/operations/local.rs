@@ -6,12 +6,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use nezha_client::{ConnectorOptions, Dialer};
+use nezha_jepsen::cluster::process::Process;
+use nezha_jepsen::cluster::programs::kvd;
+use nezha_jepsen::cluster::{Conn, block_on, eventually};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use tonic::transport::Endpoint;
-
-use crate::harness::client::Conn;
-use crate::harness::process::{Process, kvd};
-use crate::harness::{block_on, eventually};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 

@@ -4,7 +4,9 @@
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use nezha_jepsen::cluster::programs::{program, run};
 use nezha_jepsen::cluster::trace::Tracer;
+use nezha_jepsen::cluster::{Cluster, Node, block_on, eventually};
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -14,9 +16,6 @@ use tonic_reflection::pb::v1::ServerReflectionRequest;
 use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 
-use crate::harness::cluster::{Cluster, Node};
-use crate::harness::process::{program, run};
-use crate::harness::{block_on, eventually};
 use crate::integrity::corruption::log_files;
 
 const PATIENCE: Duration = Duration::from_secs(30);

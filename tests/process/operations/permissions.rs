@@ -6,9 +6,8 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use crate::harness::block_on;
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
-use crate::harness::process::{program, run};
+use nezha_jepsen::cluster::programs::{program, run};
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on};
 
 /// Arguments of `sh` that run a command with umask 0.
 const WITHOUT_UMASK: [&str; 3] = ["-c", "umask 0 && exec \"$@\"", "sh"];

@@ -6,10 +6,8 @@
 use std::os::unix::fs::FileExt;
 
 use nezha_jepsen::cluster::disk::TinyDisk;
-
-use crate::harness::block_on;
-use crate::harness::cluster::Cluster;
-use crate::harness::process::{kvd, run};
+use nezha_jepsen::cluster::programs::{kvd, run};
+use nezha_jepsen::cluster::{Cluster, block_on};
 
 const USAGE: i32 = 2;
 const DISK_FULL: i32 = 10;

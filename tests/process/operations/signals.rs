@@ -4,11 +4,11 @@
 
 use std::path::Path;
 
+use nezha_jepsen::cluster::process::Process;
+use nezha_jepsen::cluster::programs::program;
 use nezha_jepsen::cluster::trace::Tracer;
+use nezha_jepsen::cluster::{Cluster, STOP_PATIENCE};
 use rustix::process::Signal;
-
-use crate::harness::cluster::{Cluster, STOP_PATIENCE};
-use crate::harness::process::{Process, program};
 
 const SLOW_SIGACTION: &str = "rt_sigaction:delay_exit=100000";
 

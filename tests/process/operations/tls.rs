@@ -12,16 +12,14 @@ use nezha_api::peer::peer_service_client::PeerServiceClient;
 use nezha_api::peer::{IdentifyRequest, VoteRequest};
 use nezha_api::v1::Consistency;
 use nezha_client::{Client, ClientOptions, Condition, ConnectorOptions, Dialer};
-use nezha_jepsen::cluster::tls;
+use nezha_jepsen::cluster::programs::{program, run};
+use nezha_jepsen::cluster::{Cluster, Node, block_on, eventually, tls};
 use nezha_transport::{Authority, ClusterCertificates, IssuedCertificate};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::harness::cluster::{Cluster, Node};
 use crate::harness::membership::wait_logged;
-use crate::harness::process::{program, run};
-use crate::harness::{block_on, eventually};
 
 const PATIENCE: Duration = Duration::from_secs(20);
 /// A rejection is immediate; only a hanging handshake takes longer.

@@ -1,29 +1,29 @@
 //! A real kvd process.
 
-use std::process::{Child, Command, Stdio};
+use nezha_jepsen::cluster::process::Process;
+use nezha_jepsen::cluster::{Cluster, Node};
 
-use nezha_jepsen::cluster::loopback::{claim_subnet, loopback_host};
-use tempfile::TempDir;
+use super::Server;
 
-use super::{Server, programs};
+/// Small segments, because the log preallocates them. The leader stays the same on a busy machine.
+const OPTIONS: &str = "--log-segment-bytes=8MiB --election-timeout=5s";
 
-/// A node on a loopback address of its own. The process is killed when the value is dropped.
+/// A cluster of one node without TLS.
 pub struct Kvd {
     pub endpoint: String,
     pub peer: String,
-    process: Option<Child>,
-    dir: TempDir,
+    cluster: Cluster,
 }
 
 impl Kvd {
     /// Chooses the addresses of a node, without starting it.
     pub fn stopped() -> Kvd {
-        let host = loopback_host(claim_subnet(), 0);
+        let cluster = Cluster::new(1).plaintext();
+        let Node { client, peer, .. } = &cluster.nodes[0];
         Kvd {
-            endpoint: format!("{host}:7379"),
-            peer: format!("{host}:7380"),
-            process: None,
-            dir: tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(),
+            endpoint: client.clone(),
+            peer: peer.clone(),
+            cluster,
         }
     }
 
@@ -34,33 +34,21 @@ impl Kvd {
 
     /// As [`Kvd::start`], with further options of kvd.
     pub fn start_with(options: &str) -> Kvd {
-        let mut node = Kvd::stopped();
-        let (client, peer) = (&node.endpoint, &node.peer);
-        node.execute(&format!(
-            "kvd --name n1 --initial-cluster n1={peer} --data-dir DIR --listen-client {client} \
-             --listen-peer {peer} {options}"
-        ));
-        node.run(&["--timeout", "60s", "get", "k", "--allow-missing"])
+        let mut kvd = Kvd::stopped();
+        let options = Vec::from_iter(OPTIONS.split(' ').chain(options.split_whitespace()));
+        kvd.cluster = kvd.cluster.with_options(&options);
+        kvd.cluster.start_all();
+        kvd.run(&["--timeout", "60s", "get", "k", "--allow-missing"])
             .is(0, "");
-        node
+        kvd
     }
 
-    /// Runs a command line of kvd in the directory of the node.
-    pub fn execute(&mut self, line: &str) {
-        let mut words = line.split_whitespace();
-        let program = programs().join(words.next().unwrap());
-        let mut command = Command::new(&program);
-        command.args(words).current_dir(&self.dir).stdin(Stdio::null());
-        // Small segments, because the log preallocates them.
-        command.args(["--log-segment-bytes=8MiB", "--log-level=error"]);
-        // The leader stays the same on a busy machine.
-        command.arg("--election-timeout=5s");
-        self.process = Some(command.spawn().unwrap_or_else(|error| {
-            panic!(
-                "{}: {error}; run `make tools`, or set NEZHA_BIN_DIR",
-                program.display()
-            )
-        }));
+    /// Runs a command line that kvctl has printed, with the directory of this node for `DIR`.
+    pub fn execute(&self, line: &str) -> Process {
+        let node = &self.cluster.nodes[0];
+        let line = format!("{line} {OPTIONS}").replace("DIR", node.dir.to_str().unwrap());
+        let args = Vec::from_iter(line.strip_prefix("kvd ").unwrap().split(' ').map(str::to_owned));
+        Process::start(&node.program, &args, &[], &node.log).unwrap()
     }
 
     pub fn insert(&self, rows: &[(&str, &str)]) {
@@ -82,14 +70,5 @@ impl Kvd {
 impl Server for Kvd {
     fn endpoint(&self) -> &str {
         &self.endpoint
-    }
-}
-
-impl Drop for Kvd {
-    fn drop(&mut self) {
-        if let Some(process) = &mut self.process {
-            let _ = process.kill();
-            let _ = process.wait();
-        }
     }
 }

@@ -4,8 +4,9 @@ mod fake;
 mod kvd;
 
 use std::io::Write;
-use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+
+use nezha_jepsen::cluster::programs::program;
 
 pub use fake::Fake;
 pub use kvd::Kvd;
@@ -67,16 +68,9 @@ impl Output {
     }
 }
 
-/// Returns the directory of kvctl and kvd: `NEZHA_BIN_DIR`, which `make test` sets to that of the release
-/// build, or else that of the kvctl that cargo has built for these tests.
-fn programs() -> PathBuf {
-    let built = Path::new(env!("CARGO_BIN_EXE_kvctl")).parent().unwrap();
-    std::env::var_os("NEZHA_BIN_DIR").map_or(built.into(), PathBuf::from)
-}
-
 /// Returns a command for `kvctl` without inherited settings.
 pub fn command(args: &[&str], env: &[(&str, &str)]) -> Command {
-    let mut command = Command::new(programs().join("kvctl"));
+    let mut command = Command::new(program("kvctl"));
     command
         .args(args)
         .env_remove("KVCTL_ENDPOINTS")

@@ -24,12 +24,17 @@ const REFUSED_PAUSE_MAX: Duration = Duration::from_millis(120);
 /// Pause between two messages of a slow scan.
 const SLOW_PAUSE: Duration = Duration::from_millis(100);
 
+/// Average number of operations before a roaming client changes its member.
+const ROAM_ONCE_IN: u32 = 50;
+
 /// A client that runs one operation at a time and records each.
 pub struct Client {
     /// Random generator, seeded by the run.
     pub rng: StdRng,
     recorder: Arc<Recorder>,
     connection: Connection,
+    /// Connections between which the client changes; empty if it keeps its own.
+    roaming: Vec<Connection>,
     /// Name of the member to which the client is pinned; empty if none.
     endpoint: String,
     process: u64,
@@ -85,6 +90,7 @@ impl Client {
             rng: parts.rng,
             recorder: parts.recorder,
             connection: parts.connection,
+            roaming: Vec::new(),
             endpoint: parts.endpoint,
             process,
             label: parts.label,
@@ -96,6 +102,13 @@ impl Client {
             stop: parts.stop,
             collect: parts.collect,
         }
+    }
+
+    /// Makes the client change between these connections: after each failure, and at random.
+    pub fn roam(&mut self, connections: Vec<Connection>) {
+        self.endpoint.clear();
+        self.connection = connections[self.rng.random_range(0..connections.len())].clone();
+        self.roaming = connections;
     }
 
     /// Waits until the next operation is due. Returns false if the client must stop.
@@ -290,7 +303,11 @@ impl Client {
         if matches!(outcome, Outcome::Unknown { .. }) {
             self.process = self.recorder.new_process();
         }
-        if !matches!(outcome, Outcome::Ok { .. }) {
+        let has_failed = !matches!(outcome, Outcome::Ok { .. });
+        if !self.roaming.is_empty() && (has_failed || self.once_in(ROAM_ONCE_IN)) {
+            self.connection = self.roaming[self.rng.random_range(0..self.roaming.len())].clone();
+        }
+        if has_failed {
             let pause = REFUSED_PAUSE_MAX.mul_f64(self.rng.random_range(0.2..1.0));
             tokio::time::sleep(pause).await;
         }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use nezha_api::etcd::watch_request::RequestUnion;
 use nezha_api::etcd::{LeaseKeepAliveRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest};
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on};
 use nezha_jepsen::neighbour::{GRPC, Http2Connection, Window, grpc_message};
 use prost::Message;
 use rustix::process::Signal;
@@ -14,8 +15,6 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::stage::{metric, small_cluster};
-use crate::harness::block_on;
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::operations::monitoring::http;
 
 pub const TICK: Duration = Duration::from_millis(20);
@@ -219,5 +218,5 @@ fn a_client_that_is_cut_off_and_the_operator_learn_the_reason() {
         assert_eq!(metric(node, "nezha_client_cutoffs_total").await, Some(1));
     });
     node.stop();
-    assert!(crate::harness::process::log_of(&node.log).contains("client cut off"));
+    assert!(nezha_jepsen::cluster::process::log_of(&node.log).contains("client cut off"));
 }

@@ -3,13 +3,11 @@
 
 use std::time::Duration;
 
-use nezha_jepsen::cluster::{Network, PEER_PORT};
+use nezha_jepsen::cluster::{Cluster, Network, PEER_PORT, block_on};
 
 use super::named;
 use super::stage::{Stage, with_small_limits};
 use crate::api::followers::slow_down;
-use crate::harness::block_on;
-use crate::harness::cluster::Cluster;
 
 const DELAY: Duration = Duration::from_millis(10);
 const CASES: &str = "cancels grpc /etcdserverpb.KV/Put follower,\

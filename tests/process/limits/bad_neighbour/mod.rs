@@ -17,11 +17,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use nezha::internals::{Ports, ROWS};
+use nezha_jepsen::cluster::block_on;
 use nezha_jepsen::neighbour::{Attack, Protocol, REQUESTS, Request, Way};
 use parking_lot::Mutex;
 use rand::seq::IndexedRandom;
 
-use crate::harness::{block_on, random};
+use crate::harness::random;
 use stage::Stage;
 
 /// Cases that each run includes, because they once stopped the calls of other clients or leaked memory.

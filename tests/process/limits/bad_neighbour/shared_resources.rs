@@ -10,13 +10,12 @@ use nezha_api::etcd::watch_request::RequestUnion;
 use nezha_api::etcd::{DeleteRangeRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest};
 use nezha_api::v1::maintenance_service_client::MaintenanceServiceClient;
 use nezha_api::v1::{HashRequest, ScanRequest};
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on};
 use nezha_jepsen::neighbour::Window;
 use rustix::process::Signal;
 
 use super::connections::{TICK, call, connect};
 use super::stage::{GROWTH_BYTES_MAX, metric, small_cluster};
-use crate::harness::block_on;
-use crate::harness::cluster::{Cluster, SERVING_PATIENCE};
 use crate::limits::large_ranges::txn_of;
 
 fn put(key: String) -> Operation {

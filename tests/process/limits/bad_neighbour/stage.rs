@@ -6,13 +6,13 @@ use anyhow::{Context, Result, bail, ensure};
 use futures::future::{join_all, try_join_all};
 use nezha_api::etcd::LeaseLeasesRequest;
 use nezha_api::etcd::lease_client::LeaseClient;
+use nezha_jepsen::cluster::process::tail;
+use nezha_jepsen::cluster::{Cluster, Node, SERVING_PATIENCE};
 use nezha_jepsen::neighbour::{Neighbour, Protocol};
 use tokio::time::sleep;
 
 use super::Case;
 use super::victim::Victim;
-use crate::harness::cluster::{Cluster, Node, SERVING_PATIENCE};
-use crate::harness::process::tail;
 use crate::operations::monitoring::http;
 
 const MIB: u64 = 1 << 20;

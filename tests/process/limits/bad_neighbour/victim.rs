@@ -14,10 +14,8 @@ use nezha_api::etcd::{
     WatchRequest, WatchResponse,
 };
 use nezha_api::prefix_range;
+use nezha_jepsen::cluster::{Conn, Node};
 use tonic::Streaming;
-
-use crate::harness::client::Conn;
-use crate::harness::cluster::Node;
 
 /// Time limit of each call.
 const PATIENCE: Duration = Duration::from_secs(10);

@@ -1,4 +1,5 @@
 //! Plain gRPC calls to one node, without the retries of the Rust client.
+#![allow(missing_docs, reason = "each call has the name of its method in the API")]
 
 use std::time::Duration;
 
@@ -20,17 +21,6 @@ pub const CALL_PATIENCE: Duration = Duration::from_secs(20);
 pub struct Conn {
     channel: Channel,
     patience: Duration,
-}
-
-/// Outcome of a write, as far as the response proves it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
-    /// Acknowledged, with its revision.
-    Acknowledged(u64),
-    /// Rejected before it was proposed: certainly without effect.
-    Failed,
-    /// May or may not take effect.
-    Unknown,
 }
 
 impl Conn {
@@ -98,7 +88,7 @@ impl Conn {
     /// Repeats a put until it is acknowledged. For tests that do not examine single attempts.
     pub async fn put_surely(&self, key: impl AsRef<[u8]>, value: impl Into<Bytes>) {
         let value = value.into();
-        super::eventually("an acknowledged write", CALL_PATIENCE * 3, || async {
+        super::wait::eventually("an acknowledged write", CALL_PATIENCE * 3, || async {
             self.put(&key, value.clone())
                 .await
                 .map(|_| ())
@@ -253,19 +243,6 @@ impl Conn {
             .bounded(self.cluster().leader_transfer(request))
             .await?
             .leader_id)
-    }
-}
-
-/// Converts the response to an unconditional write into its outcome.
-pub fn outcome(answer: &Result<PutResponse, Status>) -> Outcome {
-    match answer {
-        Ok(response) => {
-            let header = response.header.as_ref().expect("every response has a header");
-            Outcome::Acknowledged(header.revision)
-        }
-        Err(status) if nezha_api::errors::is_safe_to_retry(status) => Outcome::Failed,
-        Err(status) if matches!(status.code(), Code::InvalidArgument) => Outcome::Failed,
-        Err(_) => Outcome::Unknown,
     }
 }
 

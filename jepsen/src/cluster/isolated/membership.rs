@@ -4,11 +4,13 @@ use std::future::Future;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use nezha_api::v1::Member as Listed;
+use nezha_api::v1::Member;
 use nezha_client::{Client, ClientError, ClientOptions, Condition, MemberRef};
 use thiserror::Error;
 
-use super::{Cluster, Member, tls};
+use super::{IsolatedCluster, Machine};
+use crate::cluster::node::Node;
+use crate::cluster::tls;
 
 /// Time limit of a membership change.
 const CHANGE_PATIENCE: Duration = Duration::from_secs(10);
@@ -28,30 +30,33 @@ pub struct Refused {
     pub last: String,
 }
 
-impl Cluster {
+impl IsolatedCluster {
     /// Adds and starts a member with a new name and an empty disk, and promotes it once it has caught up.
     /// Uses the position of a removed member, if there is one.
     ///
     /// Errors: [`Refused`] if the cluster did not do it in time. If the member was already added, it
-    /// continues to run as a learner, and [`Cluster::promote`] may promote it.
+    /// continues to run as a learner, and [`IsolatedCluster::promote`] may promote it.
     pub fn join(&mut self) -> Result<usize> {
-        let at = match self.members.iter().position(|member| !member.is_member) {
-            Some(left) => left,
-            None => {
-                let at = self.network.grow()?;
-                self.members.push(Member::default());
-                at
-            }
-        };
-        self.kill(at)?;
+        let free = self.members.iter().position(|member| !member.is_member);
+        let at = free.map_or_else(|| self.network.grow(), Ok)?;
         self.named += 1;
         let name = format!("n{}", self.named);
-        let through: Vec<String> = self.positions().map(|i| self.peer(i)).collect();
+        let mut node = Node::new(
+            &self.spec.dir,
+            name.clone(),
+            &self.network.host(at),
+            &self.spec.kvd,
+        )?;
+        let through = Vec::from_iter(self.positions().map(|i| self.members[i].node.peer.clone()));
+        node.origin = vec!["--join".to_string(), through.join(",")];
+        let (peer, client) = (node.peer.clone(), node.client.clone());
+        if free.is_some() {
+            self.kill(at)?;
+            self.members[at].node = node;
+        } else {
+            self.members.push(Machine::new(node, false));
+        }
         self.replace_disk(at)?;
-        let member = self.member_mut(at)?;
-        member.name = name.clone();
-        member.origin = vec!["--join".to_string(), through.join(",")];
-        let (peer, client) = (self.peer(at), self.client(at));
         self.until(&format!("adding {name}"), async |api, listed| {
             if listed.iter().any(|member| member.name == name) {
                 Ok(true)
@@ -69,7 +74,7 @@ impl Cluster {
     ///
     /// Errors: [`Refused`] if the cluster did not do it in time.
     pub fn promote(&mut self, i: usize) -> Result<()> {
-        let name = self.member(i)?.name.clone();
+        let name = self.member(i)?.node.name.clone();
         self.until(&format!("promoting {name}"), async |api, listed| {
             match listed.iter().find(|member| member.name == name) {
                 Some(member) if member.voter => Ok(true),
@@ -85,7 +90,7 @@ impl Cluster {
     ///
     /// Errors: [`Refused`] if the cluster did not do it in time; the member then continues to run.
     pub fn remove(&mut self, i: usize) -> Result<()> {
-        let name = self.member(i)?.name.clone();
+        let name = self.member(i)?.node.name.clone();
         self.until(&format!("removing {name}"), async |api, listed| {
             if listed.iter().any(|member| member.name == name) {
                 let member = MemberRef::Name(name.clone());
@@ -106,7 +111,7 @@ impl Cluster {
             .members
             .iter()
             .filter(|member| member.is_member)
-            .map(|member| member.name.clone())
+            .map(|member| member.node.name.clone())
             .collect();
         self.until("removing unknown members", async |api, listed| {
             match listed.iter().find(|member| !known.contains(&member.name)) {
@@ -125,27 +130,27 @@ impl Cluster {
     pub fn wait_serving(&mut self, patience: Duration) -> Result<()> {
         let started = Instant::now();
         for i in 0..self.members.len() {
-            if self.is_member(i) && self.member(i)?.process.is_some() {
+            if self.is_member(i) && self.member(i)?.node.process.is_some() {
                 self.wait_member_serving(i, patience.saturating_sub(started.elapsed()))?;
             }
         }
         Ok(())
     }
 
-    /// Waits until one member serves a linearizable read. Errors: as [`Cluster::wait_serving`].
+    /// Waits until one member serves a linearizable read. Errors: as [`IsolatedCluster::wait_serving`].
     pub(super) fn wait_member_serving(&mut self, i: usize, patience: Duration) -> Result<()> {
         let started = Instant::now();
         loop {
             let running = self.is_running(i)?;
-            let endpoint = self.client(i);
+            let endpoint = self.members[i].node.client.clone();
             let response = self.api(&[endpoint], Duration::from_secs(2), async |api| {
                 api.get("harness/serving", nezha_api::v1::Consistency::Linearizable)
                     .await
             })?;
             let Err(error) = response else { return Ok(()) };
             if !running || started.elapsed() > patience {
-                let name = &self.member(i)?.name;
-                let tail = super::process::tail(&self.log_path(i)?, super::LOG_TAIL_LINES);
+                let name = &self.member(i)?.node.name;
+                let tail = crate::cluster::process::tail(&self.log_path(i)?, super::LOG_TAIL_LINES);
                 return Err(Refused {
                     what: format!("linearizable read from {name}"),
                     patience,
@@ -159,8 +164,11 @@ impl Cluster {
 
     /// Requests the removal of a member once. Returns whether the cluster accepted it.
     pub fn request_removal(&self, i: usize) -> Result<bool> {
-        let member = MemberRef::Name(self.member(i)?.name.clone());
-        let endpoints: Vec<String> = self.positions().map(|i| self.client(i)).collect();
+        let member = MemberRef::Name(self.member(i)?.node.name.clone());
+        let endpoints: Vec<String> = self
+            .positions()
+            .map(|i| self.members[i].node.client.clone())
+            .collect();
         let response = self.api(&endpoints, Duration::from_secs(5), async |api| {
             api.member_remove(&member).await
         })?;
@@ -185,10 +193,13 @@ impl Cluster {
     fn until(
         &self,
         what: &str,
-        attempt: impl AsyncFn(&Client, &[Listed]) -> Result<bool, ClientError> + Send + Sync,
+        attempt: impl AsyncFn(&Client, &[Member]) -> Result<bool, ClientError> + Send + Sync,
     ) -> Result<()> {
         let started = Instant::now();
-        let endpoints: Vec<String> = self.positions().map(|i| self.client(i)).collect();
+        let endpoints: Vec<String> = self
+            .positions()
+            .map(|i| self.members[i].node.client.clone())
+            .collect();
         let done = self.api(&endpoints, Duration::from_secs(5), async |api| {
             loop {
                 let response = match api.member_list().await {

@@ -1,4 +1,4 @@
-//! The programs under test. `nezha_jepsen::cluster` provides their processes.
+//! The programs under test.
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
@@ -8,14 +8,18 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use nezha_jepsen::cluster::tls;
+use super::tls;
 
-pub use nezha_jepsen::cluster::process::{Process, log_of, tail};
+/// Cargo's directory `target`, for a test program in `target/debug/deps`.
+pub(super) fn target_dir() -> PathBuf {
+    let test = std::env::current_exe().expect("the path of this program is known");
+    test.ancestors().nth(3).expect("cargo runs the test").into()
+}
 
 /// The `kvd` that cargo has built for these tests. It contains planted bugs, which `NEZHA_PLANTED_BUG`
 /// enables.
 pub fn planted_kvd() -> PathBuf {
-    PathBuf::from(env!("CARGO_BIN_EXE_kvd"))
+    target_dir().join("debug/kvd")
 }
 
 /// A program under test from the directory `NEZHA_BIN_DIR`, which `make test` sets to the release build.

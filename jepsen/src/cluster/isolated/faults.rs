@@ -7,11 +7,10 @@ use anyhow::{Context, Result, bail};
 use rand::Rng;
 use rustix::process::Signal;
 
-use super::disk::FailingDisk;
-use super::disk::rot;
-use super::disk::throttle::Throttle;
-use super::trace::Tracer;
-use super::{Cluster, Disk, Exit};
+use super::{Disk, Exit, IsolatedCluster};
+use crate::cluster::disk::throttle::Throttle;
+use crate::cluster::disk::{FailingDisk, rot};
+use crate::cluster::trace::Tracer;
 
 /// New blocks that a failing disk accepts before it fails, in KiB.
 const HEADROOM_KIB: u64 = 2 << 10;
@@ -24,18 +23,18 @@ const AGEING: Duration = Duration::from_millis(500);
 /// Throughput of a stalled disk in bytes per second: less than a sector until the power cut.
 const STALLED: u64 = 1 << 10;
 
-impl Cluster {
+impl IsolatedCluster {
     /// Cuts the power of several members at once: pauses all processes, copies the disk images, kills the
     /// processes, and mounts the copies. The members must then be started again.
     ///
     /// A stopped member loses its unsynced data too. A member with a failing disk is only killed;
-    /// [`Cluster::disk_sound`] determines what that disk keeps.
+    /// [`IsolatedCluster::disk_sound`] determines what that disk keeps.
     ///
     /// A power cut alone rarely loses data, because the kernel completes running syncs before it pauses a
-    /// process: see [`Cluster::stall_disk`] and [`Cluster::stall_log`].
+    /// process: see [`IsolatedCluster::stall_disk`] and [`IsolatedCluster::stall_log`].
     pub fn power_cut(&mut self, which: &[usize]) -> Result<()> {
         for i in which {
-            if let Some(process) = &self.member(*i)?.process {
+            if let Some(process) = &self.member(*i)?.node.process {
                 process.signal(Signal::STOP);
             }
         }
@@ -74,7 +73,7 @@ impl Cluster {
     pub fn restore_older_copy(&mut self, i: usize) -> Result<Option<Exit>> {
         self.kill(i)?;
         let Some(Disk::Working(disk)) = &self.member(i)?.disk else {
-            bail!("{} has a failing disk", self.member(i)?.name);
+            bail!("{} has a failing disk", self.member(i)?.node.name);
         };
         let copy = disk.copy_image()?;
         self.start(i)?;
@@ -122,7 +121,7 @@ impl Cluster {
         let output = self.trace_file(i)?;
         let member = self.member_mut(i)?;
         member.tracer = None;
-        if let Some(process) = &member.process {
+        if let Some(process) = &member.node.process {
             let stall = format!("fdatasync,fsync:delay_enter={}", STALL_MAX.as_micros());
             member.tracer = Some(Tracer::inject_into(process.pid(), output, &stall, &log)?);
         }
@@ -159,16 +158,16 @@ impl Cluster {
         Ok(())
     }
 
-    /// Whether the member could not stage a snapshot on the disk of [`Cluster::disk_errors`].
+    /// Whether the member could not stage a snapshot on the disk of [`IsolatedCluster::disk_errors`].
     pub fn has_staging_failed(&self, i: usize) -> Result<bool> {
         let member = self.member(i)?;
-        let (Some(Disk::Failing(disk)), Some(process)) = (&member.disk, &member.process) else {
+        let (Some(Disk::Failing(disk)), Some(process)) = (&member.disk, &member.node.process) else {
             return Ok(false);
         };
         Ok(disk.has_failed()? && process.has_logged("removing the staged snapshot"))
     }
 
-    /// Undoes [`Cluster::disk_errors`]: kills the member and moves it to a working disk with all durable data
+    /// Undoes [`IsolatedCluster::disk_errors`]: kills the member and moves it to a working disk with all durable data
     /// of the failing one, as if the blocks were copied to a new device. All data before the last successful
     /// fsync is included, and nothing that existed only in the page cache. The member must then be started
     /// again.
@@ -203,7 +202,7 @@ impl Cluster {
         member.throttle = None;
         if let Some(rate) = member.bytes_per_second {
             let throttle = Throttle::new(&name, member.mounted()?.device()?, rate)?;
-            if let Some(process) = &member.process {
+            if let Some(process) = &member.node.process {
                 throttle.add(process.pid())?;
             }
             member.throttle = Some(throttle);
@@ -213,7 +212,7 @@ impl Cluster {
 
     fn trace_file(&mut self, i: usize) -> Result<PathBuf> {
         self.traces += 1;
-        let name = &self.member(i)?.name;
+        let name = &self.member(i)?.node.name;
         Ok(self.disks.join(format!("{name}.{}.trace", self.traces)))
     }
 
@@ -226,7 +225,7 @@ impl Cluster {
         let running = self.is_running(i)?;
         let member = self.member_mut(i)?;
         member.tracer = None;
-        if let (true, Some(process)) = (running, &member.process) {
+        if let (true, Some(process)) = (running, &member.node.process) {
             member.tracer = Some(Tracer::inject(process.pid(), output, injection)?);
         }
         Ok(running)
@@ -246,7 +245,7 @@ impl Cluster {
 
     fn start_with(&mut self, i: usize, injection: &str, file: Option<&Path>) -> Result<()> {
         if self.is_running(i)? {
-            bail!("{} is already running", self.member(i)?.name);
+            bail!("{} is already running", self.member(i)?.node.name);
         }
         let output = self.trace_file(i)?;
         self.start_under(i, &Tracer::wrap(&output, injection, file)?)?;
