@@ -62,7 +62,7 @@ fn small_segments() -> StoreOptions {
 }
 
 /// A node without Raft: disk, store and openraft's storage traits.
-pub(super) struct MemberAddrs {
+pub(super) struct Storage {
     pub(super) fs: CrashFs,
     engine: Arc<MapEngine>,
     pub(super) store: Arc<Store>,
@@ -70,9 +70,9 @@ pub(super) struct MemberAddrs {
     pub(super) machine: StateMachine,
 }
 
-impl MemberAddrs {
-    pub(super) fn open(fs: CrashFs, engine: Arc<MapEngine>) -> MemberAddrs {
-        let (node, writer) = MemberAddrs::open_with_writer(fs, engine, None);
+impl Storage {
+    pub(super) fn open(fs: CrashFs, engine: Arc<MapEngine>) -> Storage {
+        let (node, writer) = Storage::open_with_writer(fs, engine, None);
         drop(writer);
         node
     }
@@ -82,7 +82,7 @@ impl MemberAddrs {
         fs: CrashFs,
         engine: Arc<MapEngine>,
         durable: Option<watch::Receiver<u64>>,
-    ) -> (MemberAddrs, Option<Writer>) {
+    ) -> (Storage, Option<Writer>) {
         let port: Arc<dyn Fs> = Arc::new(fs.clone());
         port.create_dir_all(Path::new("/node")).unwrap();
         let data = Arc::new(DataDir::unlocked(port, Path::new("/node")).unwrap());
@@ -101,7 +101,7 @@ impl MemberAddrs {
         let log = LogStore::new(store.log().clone(), durable, inline, Some(store.clone()));
         let machine = StateMachine::new(store.clone(), store.clone(), FlushPolicy::default(), log.stages());
         (
-            MemberAddrs {
+            Storage {
                 fs,
                 engine,
                 store,
@@ -113,10 +113,10 @@ impl MemberAddrs {
     }
 
     /// Simulates a power failure and reopens the store.
-    pub(super) fn crash(self, seed: u64) -> MemberAddrs {
+    pub(super) fn crash(self, seed: u64) -> Storage {
         let fs = self.fs.crash(seed);
         self.engine.crash();
-        MemberAddrs::open(fs, self.engine)
+        Storage::open(fs, self.engine)
     }
 
     pub(super) async fn append(
@@ -197,7 +197,7 @@ fn acknowledged_votes_and_entries_survive_power_cuts() {
         let _guard = PrintSeedOnPanic(seed);
         run(async {
             let mut rng = StdRng::seed_from_u64(seed);
-            let mut node = MemberAddrs::open(CrashFs::new(), Arc::default());
+            let mut node = Storage::open(CrashFs::new(), Arc::default());
             let mut term = 1;
             let mut vote: Option<Vote> = None;
             // Last submitted log id of each index.
@@ -275,7 +275,7 @@ fn replay_from_the_flushed_applied_id_gives_the_same_state() {
         let _guard = PrintSeedOnPanic(seed);
         run(async {
             let mut rng = StdRng::seed_from_u64(seed);
-            let mut node = MemberAddrs::open(CrashFs::new(), Arc::default());
+            let mut node = Storage::open(CrashFs::new(), Arc::default());
             let mut model: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
             let mut states: BTreeMap<u64, BTreeMap<Vec<u8>, Vec<u8>>> = BTreeMap::new();
             let (mut next, mut committed) = (0, None);
@@ -319,7 +319,7 @@ fn replay_from_the_flushed_applied_id_gives_the_same_state() {
 fn apply_waits_for_the_local_flush() {
     run(async {
         let (durable_tx, durable) = watch::channel(0);
-        let (mut node, writer) = MemberAddrs::open_with_writer(CrashFs::new(), Arc::default(), Some(durable));
+        let (mut node, writer) = Storage::open_with_writer(CrashFs::new(), Arc::default(), Some(durable));
         let mut writer = writer.unwrap();
         let done = node.append(vec![put(1, 0, b"k", &[7; 1000])]).await;
         let mut reader = node.log.get_log_reader().await;
@@ -347,7 +347,7 @@ fn apply_waits_for_the_local_flush() {
 fn a_failed_sync_poisons_the_log() {
     run(async {
         let (_tx, durable) = watch::channel(0);
-        let (mut node, writer) = MemberAddrs::open_with_writer(CrashFs::new(), Arc::default(), Some(durable));
+        let (mut node, writer) = Storage::open_with_writer(CrashFs::new(), Arc::default(), Some(durable));
         let mut writer = writer.unwrap();
         let done = node.append(vec![put(1, 0, b"k", b"v")]).await;
         node.fs.inject(
@@ -373,7 +373,7 @@ fn a_failed_sync_poisons_the_log() {
 #[should_panic(expected = "I4")]
 fn purging_beyond_the_flushed_index_panics() {
     run(async {
-        let mut node = MemberAddrs::open(CrashFs::new(), Arc::default());
+        let mut node = Storage::open(CrashFs::new(), Arc::default());
         node.append(vec![put(1, 0, b"k", b"v")])
             .await
             .await
@@ -388,7 +388,7 @@ fn purging_beyond_the_flushed_index_panics() {
 #[test]
 fn a_built_snapshot_is_not_ahead_of_the_flushed_index() {
     run(async {
-        let mut node = MemberAddrs::open(CrashFs::new(), Arc::default());
+        let mut node = Storage::open(CrashFs::new(), Arc::default());
         assert!(node.machine.get_current_snapshot().await.unwrap().is_none());
         let entries = (0..10).map(|index| put(1, index, b"k", &[1; 500])).collect();
         node.append(entries).await.await.unwrap().unwrap();
@@ -418,7 +418,7 @@ fn a_built_snapshot_is_not_ahead_of_the_flushed_index() {
 #[test]
 fn an_installed_snapshot_is_the_senders_state() {
     run(async {
-        let mut sender = MemberAddrs::open(CrashFs::new(), Arc::default());
+        let mut sender = Storage::open(CrashFs::new(), Arc::default());
         let entries = (0..300)
             .map(|index| {
                 put(
@@ -433,7 +433,7 @@ fn an_installed_snapshot_is_the_senders_state() {
         sender.apply_to(299).await;
         let snapshot = sender.machine.get_current_snapshot().await.unwrap().unwrap();
 
-        let mut receiver = MemberAddrs::open(CrashFs::new(), Arc::default());
+        let mut receiver = Storage::open(CrashFs::new(), Arc::default());
         receiver.log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
         receiver
             .append(vec![put(1, 0, b"old", b"state")])
@@ -460,7 +460,7 @@ fn an_installed_snapshot_is_the_senders_state() {
 #[test]
 fn concurrent_readers_get_complete_entries() {
     run(async {
-        let mut node = MemberAddrs::open(CrashFs::new(), Arc::default());
+        let mut node = Storage::open(CrashFs::new(), Arc::default());
         let expected = Arc::new(Mutex::new(Vec::new()));
         for index in 0..400 {
             let value = vec![index as u8; 700];

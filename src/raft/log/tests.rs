@@ -12,7 +12,7 @@ use openraft::storage::{RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::tests::{MemberAddrs, put, run};
+use crate::tests::{Storage, put, run};
 
 #[test]
 fn a_purge_up_to_a_snapshot_survives_power_cuts() {
@@ -20,7 +20,7 @@ fn a_purge_up_to_a_snapshot_survives_power_cuts() {
         let _guard = PrintSeedOnPanic(seed);
         run(async {
             let mut rng = StdRng::seed_from_u64(seed);
-            let mut node = MemberAddrs::open(CrashFs::new(), Arc::default());
+            let mut node = Storage::open(CrashFs::new(), Arc::default());
             let mut model = BTreeMap::new();
             let (mut next, mut purges) = (0, 0);
             for round in 0..6 {

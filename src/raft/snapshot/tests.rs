@@ -27,7 +27,7 @@ use super::{SnapshotResponses, TransferLimits, TransferTimeouts, chunk_checksum,
 use crate::log::catch_up_limiter::CatchUpLimiter;
 use crate::log::purge_limit::PurgeLimit;
 use crate::network::NetworkFactory;
-use crate::tests::{MemberAddrs, put, run};
+use crate::tests::{Storage, put, run};
 use crate::types::{self, Vote};
 use member::{Accept, CorruptField, Fault, Member, identity, serve, serve_member, vote};
 
@@ -43,8 +43,8 @@ pub(crate) const TIMEOUTS: TransferTimeouts = TransferTimeouts {
     idle: Duration::from_secs(150),
 };
 
-async fn sender() -> MemberAddrs {
-    let mut node = MemberAddrs::open(CrashFs::new(), Arc::default());
+async fn sender() -> Storage {
+    let mut node = Storage::open(CrashFs::new(), Arc::default());
     let entries = (0..VALUES)
         .map(|index| {
             let key = format!("key{index:05}");
@@ -56,8 +56,8 @@ async fn sender() -> MemberAddrs {
     node
 }
 
-fn receiver() -> MemberAddrs {
-    MemberAddrs::open(CrashFs::new(), Arc::default())
+fn receiver() -> Storage {
+    Storage::open(CrashFs::new(), Arc::default())
 }
 
 /// Returns the network of member 1.
@@ -73,7 +73,7 @@ pub(crate) fn network(limits: TransferLimits) -> NetworkFactory {
 }
 
 /// Sends a new snapshot in one call, as openraft does.
-async fn send(node: &mut MemberAddrs, addr: &str, limits: TransferLimits) -> Result<Vote, String> {
+async fn send(node: &mut Storage, addr: &str, limits: TransferLimits) -> Result<Vote, String> {
     let snapshot = node.machine.get_current_snapshot().await.unwrap().unwrap();
     let mut network = network(limits);
     let peer = types::MemberAddrs {
@@ -263,7 +263,7 @@ async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 /// Starts a transfer, and cancels it after some chunks.
-async fn abandon(node: &mut MemberAddrs, member: &Arc<Member>, addr: &str) {
+async fn abandon(node: &mut Storage, member: &Arc<Member>, addr: &str) {
     let begun = member.connections.load(Ordering::Relaxed);
     let some_arrived = || matches!(member.arrived.lock().get(&begun), Some(chunks) if chunks.len() > 3);
     let limits = TransferLimits::new(4 << 20, TIMEOUTS, CatchUpLimiter::new());

@@ -22,9 +22,8 @@ use nezha_vlog::{Command, Payload};
 use prost::Message;
 
 use super::*;
-use crate::data_dir::DataDir;
 use crate::index::{Engine, MapEngine, RocksEngine, RocksOptions, ScanItem, ScanRange};
-use crate::tests::store::{Node, options};
+use crate::tests::fixture::Fixture;
 use crate::txn::{OperationResult, RangeRead, prepare};
 
 fn put(key: &'static str, value: &'static str) -> Op {
@@ -87,7 +86,7 @@ fn version_is(key: &'static str, version: i64) -> Compare {
 
 /// A store to which requests are applied immediately.
 struct Machine {
-    node: Node,
+    node: Fixture,
     /// The lists of changes so far.
     changes: RefCell<Vec<Vec<Change>>>,
     _dir: tempfile::TempDir,
@@ -102,13 +101,7 @@ impl Machine {
         ];
         for engine in engines {
             let dir = tempfile::tempdir().unwrap();
-            let data = Arc::new(DataDir::open(dir.path()).unwrap());
-            let (store, writer, _) = Store::open(data, engine, options()).unwrap();
-            let node = Node {
-                store,
-                writer,
-                history: Default::default(),
-            };
+            let node = Fixture::in_dir(dir.path(), engine);
             test(Machine {
                 node,
                 changes: RefCell::default(),
@@ -117,42 +110,22 @@ impl Machine {
         }
     }
 
-    fn append(&mut self, command: Command) {
-        let index = self.node.last() + 1;
-        self.node.append(index, Payload::Command(command.seal(index)));
-    }
-
     /// Applies all appended entries in one call, and returns their results.
     fn apply(&mut self) -> Vec<ApplyResult> {
-        let store = &self.node.store;
-        let from = store
-            .index()
-            .state()
-            .applied
-            .map_or(1, |applied| applied.index + 1);
-        let metas = store
-            .log()
-            .entries_without_values(from..self.node.last() + 1, 16)
-            .unwrap();
         let context = ApplyContext {
             on_changes: Some(&|list| self.changes.borrow_mut().push(list)),
             ..ApplyContext::default()
         };
-        store.apply(metas, &context).unwrap()
-    }
-
-    fn append_txn(&mut self, txn: TxnRequest) {
-        let prepared = prepare(txn, &self.node.store.super_version(), &|| false).unwrap();
-        self.append(command::txn(Default::default(), prepared.txn, &prepared.values));
+        self.node.apply_batch(&context)
     }
 
     fn txn(&mut self, txn: TxnRequest) -> ApplyResult {
-        self.append_txn(txn);
+        self.node.txn(txn);
         self.last_result()
     }
 
     fn request(&mut self, kind: Kind) -> ApplyResult {
-        self.append(command::request(kind));
+        self.node.request(kind);
         self.last_result()
     }
 
@@ -213,18 +186,20 @@ fn revisions_count_the_entries_that_change_keys() {
     Machine::each(|mut machine| {
         assert_eq!(machine.revision(), 1);
         machine.node.append(1, Payload::Blank);
-        machine.append(Command::delete(b"absent"));
-        machine.append(Command::put(b"a", b"1"));
-        machine.append(command::put(
+        machine.node.command(Command::delete(b"absent"));
+        machine.node.command(Command::put(b"a", b"1"));
+        machine.node.command(command::put(
             Default::default(),
             "a".into(),
             "2".into(),
             0,
             Some(0),
         ));
-        machine.append_txn(txn(vec![], vec![put("b", "1"), put("c", "1")], vec![]));
-        machine.append_txn(txn(vec![], vec![delete("x", "")], vec![]));
-        machine.append(Command::delete(b"a"));
+        machine
+            .node
+            .txn(txn(vec![], vec![put("b", "1"), put("c", "1")], vec![]));
+        machine.node.txn(txn(vec![], vec![delete("x", "")], vec![]));
+        machine.node.command(Command::delete(b"a"));
         machine.apply();
         assert_eq!(machine.revision(), 4);
         let expected = ["b", "c"].map(|key| (key.to_owned(), "1".to_owned(), 3, 0));
@@ -248,9 +223,9 @@ fn comparisons_see_the_state_before_the_transaction() {
             vec![put("a", "1"), Op::RequestTxn(nested)],
             vec![],
         );
-        machine.append_txn(outer.clone());
+        machine.node.txn(outer.clone());
         // In the same batch, so that it sees the first one only there.
-        machine.append_txn(outer);
+        machine.node.txn(outer);
         let succeeded = machine
             .apply()
             .into_iter()
@@ -279,9 +254,9 @@ fn reads_see_the_earlier_writes_of_their_transaction() {
             get("a", "z"),
             get("c", ""),
         ];
-        machine.append_txn(txn(vec![], operations, vec![]));
+        machine.node.txn(txn(vec![], operations, vec![]));
         // Must not appear in the responses before.
-        machine.append(Command::put(b"e", b"1"));
+        machine.node.command(Command::put(b"e", b"1"));
         let result = machine.apply().remove(0).unwrap();
         assert_eq!(result.revision, 3);
         let reads = read_keys(result);
@@ -363,8 +338,12 @@ fn a_transaction_with_outdated_values_is_refused() {
         );
         for request in [swap.clone(), keep.clone()] {
             let prepared = prepare(request, &machine.node.store.super_version(), &|| false).unwrap();
-            machine.append(Command::put(b"a", b"a long value, not inline"));
-            machine.append(command::txn(Default::default(), prepared.txn, &prepared.values));
+            machine
+                .node
+                .command(Command::put(b"a", b"a long value, not inline"));
+            machine
+                .node
+                .command(command::txn(Default::default(), prepared.txn, &prepared.values));
             assert_eq!(machine.last_result().err(), Some(Refusal::Conflict));
         }
         machine.txn(keep).unwrap();
@@ -454,12 +433,12 @@ fn alarms_also_refuse_writes_of_one_key_and_have_a_limit() {
             })
         };
         let (activate, deactivate) = (AlarmAction::Activate, AlarmAction::Deactivate);
-        machine.append(Command::put(b"a", b"1"));
+        machine.node.command(Command::put(b"a", b"1"));
         for (alarm, delete_succeeds) in [(AlarmType::Corrupt, false), (AlarmType::Nospace, true)] {
             machine.request(change(activate, 1, alarm)).unwrap();
-            machine.append(Command::put(b"b", b"2"));
+            machine.node.command(Command::put(b"b", b"2"));
             assert_eq!(machine.last_result().err(), Some(Refusal::Alarm(alarm)));
-            machine.append(Command::delete(b"a"));
+            machine.node.command(Command::delete(b"a"));
             assert_eq!(machine.last_result().is_ok(), delete_succeeds, "{alarm:?}");
             assert_eq!(machine.keys().is_empty(), delete_succeeds, "{alarm:?}");
             machine.request(change(deactivate, 1, alarm)).unwrap();
@@ -490,7 +469,7 @@ fn requests_of_a_later_version_are_never_skipped() {
         (raise.request(), &too_new),
     ] {
         Machine::each(|mut machine| {
-            machine.append(Command::with_request(request, &[]));
+            machine.node.command(Command::with_request(request, &[]));
             let store = &machine.node.store;
             let entries = store.log().entries_without_values(1..2, 16).unwrap();
             let error = store.apply(entries, &ApplyContext::default()).unwrap_err();

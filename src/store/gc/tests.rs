@@ -1,6 +1,6 @@
 //! Goal: gc changes no read, loses nothing in a crash, keeps pinned files, and frees the space of garbage
 //! (I4, I5, I6).
-//! Method: the node without Raft of `tests/store.rs`, and jobs over all sealed segments. Jobs are stopped after
+//! Method: the node without Raft of `tests/fixture.rs`, and jobs over all sealed segments. Jobs are stopped after
 //! each record, and race with writes. Crashes at each step of a job are in `tests/steps/`.
 
 mod many_segments;
@@ -18,45 +18,28 @@ use rand::{RngExt, SeedableRng};
 use crate::gc::{GcStep, RewriteStats, rewrite};
 use crate::index::{MapEngine, ScanItem, ScanRange};
 use crate::snapshot::tests::{SNAPSHOT_AT, assert_exact_counts, snapshot, stage};
-use crate::tests::store::{Node, Rows, id, options, rows};
+use crate::tests::fixture::{Fixture, id, options, rows};
+use crate::tests::model::Rows;
 use crate::*;
 
-fn open(fs: &CrashFs, engine: &Arc<MapEngine>) -> Node {
-    Node::open(Arc::new(fs.clone()), Arc::clone(engine) as Arc<dyn Engine>).unwrap()
-}
-
-fn expected(node: &Node) -> Rows {
-    node.history.last_key_value().unwrap().1.clone()
-}
-
-/// Flushes the index, and purges the log up to the applied index.
-pub(crate) fn purge(node: &mut Node) {
-    let applied = node.store.flush().unwrap().unwrap();
-    node.store
-        .log()
-        .purge(applied, Box::new(|done| done.unwrap()))
-        .unwrap();
-    node.step();
-}
-
 /// Creates a node with several segments of random writes, all applied and purged.
-fn filled(seed: u64) -> (CrashFs, Arc<MapEngine>, Node) {
+fn filled(seed: u64) -> (CrashFs, Arc<MapEngine>, Fixture) {
     let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
-    let node = fill(open(&fs, &engine), seed);
+    let node = fill(Fixture::in_memory(&fs, &engine), seed);
     (fs, engine, node)
 }
 
-fn fill(mut node: Node, seed: u64) -> Node {
+fn fill(mut node: Fixture, seed: u64) -> Fixture {
     let mut rng = StdRng::seed_from_u64(seed);
     while node.store.log().segments().len() < 5 {
         node.write(&mut rng);
         node.apply();
     }
-    purge(&mut node);
+    node.purge();
     node
 }
 
-pub(crate) fn inputs(node: &Node) -> BTreeSet<SegmentId> {
+pub(crate) fn inputs(node: &Fixture) -> BTreeSet<SegmentId> {
     let logs = node.store.log().segments().into_iter();
     let values = node.store.super_version().values().segments();
     logs.filter(|segment| segment.sealed)
@@ -78,7 +61,7 @@ pub(crate) fn job(inputs: BTreeSet<SegmentId>, output_level: u8) -> GcJob {
     }
 }
 
-fn run_gc(node: &Node, level: u8) -> RewriteStats {
+fn run_gc(node: &Fixture, level: u8) -> RewriteStats {
     rewrite(
         &node.store,
         &job(inputs(node), level),
@@ -89,7 +72,7 @@ fn run_gc(node: &Node, level: u8) -> RewriteStats {
 }
 
 /// Returns the number of steps of a job over all segments.
-fn steps(node: &Node) -> u64 {
+fn steps(node: &Fixture) -> u64 {
     let mut steps = 0;
     let mut on_step = |_| {
         steps += 1;
@@ -101,14 +84,14 @@ fn steps(node: &Node) -> u64 {
 }
 
 /// Asserts that the live bytes are exact, and returns all rows.
-pub(crate) fn verified_rows(node: &Node) -> Rows {
+pub(crate) fn verified_rows(node: &Fixture) -> Rows {
     let super_version = node.store.super_version();
     assert_exact_counts(&super_version);
     rows(&super_version)
 }
 
 /// Deletes obsolete files, and asserts that no segment without live records is left.
-fn assert_no_obsolete_files(node: &Node) {
+fn assert_no_obsolete_files(node: &Fixture) {
     assert_eq!(node.store.delete_obsolete_files().unwrap().pinned, 0);
     let live = node.store.index().live_bytes();
     for id in inputs(node) {
@@ -156,7 +139,7 @@ fn gc_changes_no_read_and_frees_space() {
         done.finished && done.records > 0 && done.overtaken == 0,
         "{done:?}"
     );
-    assert_eq!(verified_rows(&node), expected(&node));
+    assert_eq!(verified_rows(&node), node.expected());
     assert_no_obsolete_files(&node);
     assert_eq!(
         node.store.log().segments().len(),
@@ -169,16 +152,16 @@ fn gc_changes_no_read_and_frees_space() {
         node.write(&mut rng);
     }
     node.apply();
-    purge(&mut node);
+    node.purge();
     run_gc(&node, 2);
-    assert_eq!(verified_rows(&node), expected(&node));
+    assert_eq!(verified_rows(&node), node.expected());
     assert_no_obsolete_files(&node);
     let history = std::mem::take(&mut node.history);
     drop(node);
-    let mut node = open(&fs.crash(1), &engine);
+    let mut node = Fixture::in_memory(&fs.crash(1), &engine);
     node.history = history;
     node.apply();
-    assert_eq!(verified_rows(&node), expected(&node));
+    assert_eq!(verified_rows(&node), node.expected());
 }
 
 /// Runs the same job over random log segments with lookups and with a scan of the index. A segment can have
@@ -192,7 +175,7 @@ fn lookups_find_the_same_records_as_a_scan() {
                 ..options()
             };
             let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
-            let node = fill(Node::open_with(Arc::new(fs), engine, options).unwrap(), seed);
+            let node = fill(Fixture::open_with(Arc::new(fs), engine, options).unwrap(), seed);
             let mut rng = StdRng::seed_from_u64(seed);
             let inputs = inputs(&node).into_iter().filter(|_| rng.random_range(0..3) > 0);
             let (job, number) = (job(inputs.collect(), 1), node.store.super_version().number);
@@ -260,7 +243,7 @@ fn install_stops_a_running_job() {
 #[test]
 fn unpurged_log_segments_are_deleted_after_the_purge() {
     let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
-    let mut node = open(&fs, &engine);
+    let mut node = Fixture::in_memory(&fs, &engine);
     let mut rng = StdRng::seed_from_u64(3);
     while node.store.log().segments().len() < 4 {
         node.write(&mut rng);
@@ -275,10 +258,10 @@ fn unpurged_log_segments_are_deleted_after_the_purge() {
         "Raft may need them (I4)"
     );
     assert_eq!(node.store.log().entries(1..3, u64::MAX).unwrap().len(), 2);
-    purge(&mut node);
+    node.purge();
     assert_no_obsolete_files(&node);
     assert_eq!(node.store.log().segments().len(), 1);
-    assert_eq!(verified_rows(&node), expected(&node));
+    assert_eq!(verified_rows(&node), node.expected());
 }
 
 #[test]
@@ -302,12 +285,12 @@ fn pinned_files_are_deleted_after_the_reader_ends() {
         );
         for (key, entry) in &entries {
             let value = super_version.read(entry, key).unwrap();
-            assert_eq!(expected(&node)[&key[..]].0, value);
+            assert_eq!(node.expected()[&key[..]].0, value);
         }
     }
     drop(super_version);
     assert_no_obsolete_files(&node);
-    assert_eq!(verified_rows(&node), expected(&node));
+    assert_eq!(verified_rows(&node), node.expected());
 }
 
 /// Clients overwrite keys between the copy and the relocation.
@@ -318,8 +301,8 @@ fn concurrent_writes_win_over_relocation() {
     for &seed in &seeds {
         let (_fs, _engine, mut node) = filled(seed);
         let mut rng = StdRng::seed_from_u64(seed);
-        let (jobs, mut rows) = (job(inputs(&node), 1), expected(&node));
-        let Node { store, writer, .. } = &mut node;
+        let (jobs, mut rows) = (job(inputs(&node), 1), node.expected());
+        let Fixture { store, writer, .. } = &mut node;
         let store = &*store;
         let mut on_step = |step| {
             // Many writes during the search would leave nothing to copy.
@@ -385,20 +368,20 @@ fn stopped_job_loses_nothing() {
         .unwrap();
         assert_eq!(
             verified_rows(&node),
-            expected(&node),
+            node.expected(),
             "stopped after {stop} steps"
         );
         let history = std::mem::take(&mut node.history);
         let crashed = fs.crash(stop);
         drop(node);
         engine.crash();
-        let mut node = open(&crashed, &engine);
+        let mut node = Fixture::in_memory(&crashed, &engine);
         node.history = history;
         node.apply();
-        assert_eq!(verified_rows(&node), expected(&node), "opened after {stop} steps");
-        purge(&mut node);
+        assert_eq!(verified_rows(&node), node.expected(), "opened after {stop} steps");
+        node.purge();
         run_gc(&node, 2);
-        assert_eq!(verified_rows(&node), expected(&node));
+        assert_eq!(verified_rows(&node), node.expected());
         assert_no_obsolete_files(&node);
     }
 }
@@ -421,23 +404,23 @@ fn failed_job_loses_nothing() {
             failed += u64::from(result.is_err());
             assert_eq!(
                 verified_rows(&node),
-                expected(&node),
+                node.expected(),
                 "failed at operation {skip}"
             );
             run_gc(&node, 2);
             assert_eq!(
                 verified_rows(&node),
-                expected(&node),
+                node.expected(),
                 "after another job, failed at operation {skip}"
             );
             let history = std::mem::take(&mut node.history);
             drop(node);
             engine.crash();
-            let mut node = open(&fs.crash(skip), &engine);
+            let mut node = Fixture::in_memory(&fs.crash(skip), &engine);
             node.history = history;
             assert_eq!(
                 verified_rows(&node),
-                expected(&node),
+                node.expected(),
                 "reopened, failed at operation {skip}"
             );
             assert_no_obsolete_files(&node);

@@ -16,8 +16,8 @@ use nezha_api::etcd::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, T
 use nezha_api::log::SetHistoryLimit;
 use nezha_api::log::request::Request;
 use nezha_gc::plan::{Limits, plan};
+use nezha_vlog::Command;
 use nezha_vlog::fs::CrashFs;
-use nezha_vlog::{Command, Payload};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
@@ -25,7 +25,7 @@ use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use super::*;
 use crate::gc::{GcStep, RewriteStats, rewrite};
 use crate::index::{AppliedState, Engine, IndexError, IndexView, ScanRange};
-use crate::tests::store::{Node, RocksBelow};
+use crate::tests::fixture::{Fixture, RocksBelow};
 use crate::txn::{
     self, CountCache, OperationResult, PreparedTxn, RangeMemory, RangeRead, RangeResult, Refusal,
 };
@@ -36,52 +36,43 @@ type Rows = Vec<(Bytes, u64, Bytes)>;
 
 const UNLIMITED: u64 = 1 << 40;
 
-/// A store whose history is on. Writes take effect with the next [`Fixture::apply`].
-struct Fixture {
-    node: Node,
+/// A store whose history is on.
+struct HistoryStore {
+    node: Fixture,
     fs: CrashFs,
     counts: CountCache,
     _dir: Option<tempfile::TempDir>,
 }
 
-impl Fixture {
-    fn new(bytes_max: u64) -> Fixture {
+impl HistoryStore {
+    fn new(bytes_max: u64) -> HistoryStore {
         let dir = tempfile::tempdir().unwrap();
-        let fixture = Fixture::on(Arc::new(RocksBelow(dir.path().into())), bytes_max);
-        Fixture {
+        let fixture = HistoryStore::on(Arc::new(RocksBelow(dir.path().into())), bytes_max);
+        HistoryStore {
             _dir: Some(dir),
             ..fixture
         }
     }
 
-    fn on(engine: Arc<dyn Engine>, bytes_max: u64) -> Fixture {
+    fn on(engine: Arc<dyn Engine>, bytes_max: u64) -> HistoryStore {
         let fs = CrashFs::new();
-        let node = Node::open(Arc::new(fs.clone()), engine).unwrap();
-        let mut fixture = Fixture {
+        let node = Fixture::open(Arc::new(fs.clone()), engine).unwrap();
+        let mut fixture = HistoryStore {
             node,
             fs,
             counts: CountCache::default(),
             _dir: None,
         };
-        fixture.request(Request::SetHistoryLimit(SetHistoryLimit {
+        fixture.node.request(Request::SetHistoryLimit(SetHistoryLimit {
             bytes_max,
             clock_ms: 1000,
         }));
         fixture
     }
 
-    fn append(&mut self, command: Command) {
-        let index = self.node.last() + 1;
-        self.node.append(index, Payload::Command(command.seal(index)));
-    }
-
-    fn request(&mut self, request: Request) {
-        self.append(command::request(request));
-    }
-
     /// Writes a value that is not inline.
     fn put(&mut self, key: &str, number: u64) {
-        self.append(Command::put(key.as_bytes(), &value(number)));
+        self.node.command(Command::put(key.as_bytes(), &value(number)));
     }
 
     fn prepare(&self, operations: Vec<Op>) -> PreparedTxn {
@@ -98,17 +89,8 @@ impl Fixture {
 
     fn txn(&mut self, operations: Vec<Op>) {
         let prepared = self.prepare(operations);
-        self.append(command::txn(Default::default(), prepared.txn, &prepared.values));
-    }
-
-    fn apply(&self) {
-        let store = &self.node.store;
-        while store.applied_index() < self.node.last() {
-            let entries = store
-                .log()
-                .entries_without_values(store.applied_index() + 1..u64::MAX, 16);
-            store.apply(entries.unwrap(), &ApplyContext::default()).unwrap();
-        }
+        self.node
+            .command(command::txn(Default::default(), prepared.txn, &prepared.values));
     }
 
     fn state(&self) -> AppliedState {
@@ -147,13 +129,11 @@ impl Fixture {
 
     /// Runs gc on all applied entries, and calls `on_copy` before each copy. Returns the statistics of all
     /// jobs.
-    fn gc(&mut self, on_copy: impl Fn(&Fixture)) -> Vec<RewriteStats> {
-        let applied = self.node.store.flush().unwrap().unwrap();
-        self.node.store.log().purge(applied, Box::new(|_| {})).unwrap();
-        self.node.step();
+    fn gc(&mut self, on_copy: impl Fn(&HistoryStore)) -> Vec<RewriteStats> {
+        self.node.purge();
         let (store, mut jobs) = (&self.node.store, Vec::new());
         loop {
-            let stats = store.segment_stats(applied.index).unwrap();
+            let stats = store.segment_stats(store.applied_index()).unwrap();
             let Some(job) = plan(&stats.segments, stats.usage, &Limits::default().manual()) else {
                 assert_exact_live_bytes(&store.super_version());
                 return jobs;
@@ -259,7 +239,7 @@ fn gets_scans_counts_and_versions_equal_the_past() {
     for seed in nezha_seeds::seeds(6) {
         let _seed = nezha_seeds::PrintSeedOnPanic(seed);
         let mut rng = StdRng::seed_from_u64(seed);
-        let mut store = Fixture::new(rng.random_range(20..100) << 10);
+        let mut store = HistoryStore::new(rng.random_range(20..100) << 10);
         let mut past = BTreeMap::from([(1, Rows::new())]);
         for _ in 0..600 {
             store.txn(
@@ -268,11 +248,11 @@ fn gets_scans_counts_and_versions_equal_the_past() {
                     .collect(),
             );
             if rng.random_ratio(1, 150) {
-                store.request(Request::Compact(
+                store.node.request(Request::Compact(
                     store.state().revision as i64 + [1, 0, -40][rng.random_range(0..3)],
                 ));
             }
-            store.apply();
+            store.node.apply();
             if rng.random_ratio(1, 200) {
                 store.gc(|_| {});
             }
@@ -298,7 +278,7 @@ fn gets_scans_counts_and_versions_equal_the_past() {
     }
 }
 
-fn check_revision(store: &Fixture, past: &BTreeMap<u64, Rows>, revision: u64, rng: &mut StdRng) {
+fn check_revision(store: &HistoryStore, past: &BTreeMap<u64, Rows>, revision: u64, rng: &mut StdRng) {
     let rows = &past[&revision];
     let [start, end] = [(); 2].map(|()| match rng.random_range(0..3) {
         0 => Bound::Unbounded,
@@ -365,13 +345,13 @@ fn check_revision(store: &Fixture, past: &BTreeMap<u64, Rows>, revision: u64, rn
 /// read.
 #[test]
 fn pages_read_each_key_only_a_few_times_during_writes() {
-    let mut store = Fixture::new(UNLIMITED);
+    let mut store = HistoryStore::new(UNLIMITED);
     (0..1000).for_each(|n| store.put(&format!("{n:04}"), 0));
     let reads = std::cell::Cell::new(0);
     // The counts of the first pass must not slow the second one.
     for page in (0..100).chain(0..100) {
         store.put(&format!("new{page}"), 0);
-        store.apply();
+        store.node.apply();
         let range = RangeRequest {
             key: format!("{:04}", page * 10).into(),
             range_end: "\0".into(),
@@ -398,10 +378,10 @@ fn pages_read_each_key_only_a_few_times_during_writes() {
 
 #[test]
 fn a_scan_that_finds_no_keys_can_be_canceled() {
-    let mut store = Fixture::new(UNLIMITED);
+    let mut store = HistoryStore::new(UNLIMITED);
     store.put("k", 0);
-    store.append(Command::delete(b"k"));
-    store.apply();
+    store.node.command(Command::delete(b"k"));
+    store.node.apply();
     let scanned = store.view(|_, view| {
         HistoryReader::new(view)
             .cancelable(&|| true)
@@ -413,10 +393,10 @@ fn a_scan_that_finds_no_keys_can_be_canceled() {
 /// Regression: each page of a deleted range made RocksDB step over the rest of the range.
 #[test]
 fn a_page_of_a_deleted_range_steps_over_few_keys() {
-    let mut store = Fixture::new(UNLIMITED);
+    let mut store = HistoryStore::new(UNLIMITED);
     (0..300).for_each(|n| store.put(&format!("{n:03}"), n));
-    (0..300).for_each(|n| store.append(Command::delete(format!("{n:03}").as_bytes())));
-    store.apply();
+    (0..300).for_each(|n| store.node.delete(format!("{n:03}").as_bytes()));
+    store.node.apply();
     set_perf_stats(PerfStatsLevel::EnableCount);
     let mut counters = PerfContext::default();
     counters.reset();
@@ -433,9 +413,9 @@ fn a_page_of_a_deleted_range_steps_over_few_keys() {
 /// its deadline.
 #[test]
 fn a_count_of_the_past_does_not_read_overwrites() {
-    let mut store = Fixture::new(UNLIMITED);
+    let mut store = HistoryStore::new(UNLIMITED);
     (0..3000).for_each(|n| store.put(&format!("{:03}", n % 300), n));
-    store.apply();
+    store.node.apply();
     set_perf_stats(PerfStatsLevel::EnableCount);
     let mut counters = PerfContext::default();
     counters.reset();
@@ -454,14 +434,14 @@ fn a_count_of_the_past_does_not_read_overwrites() {
 /// Regression: a watch of one key read all changes of a large revision.
 #[test]
 fn the_changes_of_a_small_range_are_read_without_the_rest_of_their_revision() {
-    let mut store = Fixture::new(UNLIMITED);
+    let mut store = HistoryStore::new(UNLIMITED);
     (0..2000).for_each(|n| store.put(&format!("{n:04}"), n));
     store.txn(vec![Op::RequestDeleteRange(DeleteRangeRequest {
         key: "0".into(),
         range_end: "\0".into(),
         prev_kv: false,
     })]);
-    store.apply();
+    store.node.apply();
     set_perf_stats(PerfStatsLevel::EnableCount);
     let mut counters = PerfContext::default();
     counters.reset();
@@ -477,11 +457,13 @@ fn the_changes_of_a_small_range_are_read_without_the_rest_of_their_revision() {
 #[test]
 fn a_compaction_after_a_large_delete_frees_its_values_and_keeps_its_events() {
     for bytes_max in [UNLIMITED, 3 << 20] {
-        let mut store = Fixture::new(bytes_max);
+        let mut store = HistoryStore::new(bytes_max);
         for key in (0..300).chain(0..100) {
-            store.append(Command::put(format!("{key:03}").as_bytes(), &[0; 4 << 10]));
+            store
+                .node
+                .command(Command::put(format!("{key:03}").as_bytes(), &[0; 4 << 10]));
             if store.node.last().is_multiple_of(50) {
-                store.apply();
+                store.node.apply();
             }
         }
         store.txn(vec![Op::RequestDeleteRange(DeleteRangeRequest {
@@ -489,8 +471,8 @@ fn a_compaction_after_a_large_delete_frees_its_values_and_keeps_its_events() {
             range_end: "9".into(),
             prev_kv: false,
         })]);
-        store.request(Request::Compact(402));
-        store.apply();
+        store.node.request(Request::Compact(402));
+        store.node.apply();
         assert_exact_live_bytes(&store.node.store.super_version());
         assert_eq!(
             (
@@ -508,20 +490,20 @@ fn a_compaction_after_a_large_delete_frees_its_values_and_keeps_its_events() {
 
 #[test]
 fn the_history_keeps_the_current_revision_if_it_fits_the_limit() {
-    let mut store = Fixture::new(20 << 10);
+    let mut store = HistoryStore::new(20 << 10);
     for bytes in [1500, 19 << 10, 0] {
-        store.append(Command::put(b"k", &vec![0; bytes]));
+        store.node.command(Command::put(b"k", &vec![0; bytes]));
     }
-    store.apply();
+    store.node.apply();
     assert_eq!(store.state().oldest_changes(), 4);
 
-    let mut store = Fixture::new(UNLIMITED);
+    let mut store = HistoryStore::new(UNLIMITED);
     (2..=100).for_each(|revision| store.put("k", revision));
-    store.request(Request::SetHistoryLimit(SetHistoryLimit {
+    store.node.request(Request::SetHistoryLimit(SetHistoryLimit {
         bytes_max: 1 << 10,
         clock_ms: 1000,
     }));
-    store.apply();
+    store.node.apply();
     assert_exact_live_bytes(&store.node.store.super_version());
     assert_eq!(
         (store.state().compacted(), store.state().oldest_changes()),
@@ -532,9 +514,9 @@ fn the_history_keeps_the_current_revision_if_it_fits_the_limit() {
 #[test]
 fn the_hash_covers_old_values_and_ends_at_its_revision() {
     let hash = |values: &[u64], history_start| {
-        let mut store = Fixture::new(UNLIMITED);
+        let mut store = HistoryStore::new(UNLIMITED);
         values.iter().for_each(|number| store.put("k", *number));
-        store.apply();
+        store.node.apply();
         let options = HashOptions {
             range: ScanRange::all(),
             applied_index: 0,

@@ -12,8 +12,8 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::apply_entries;
-use crate::command;
-use crate::command::WriteResult;
+use crate::command::{self, WriteResult};
+use crate::tests::model::{Model, ModelRow};
 
 /// Returns the highest node id of a test membership: its first byte.
 fn max_node_id(membership: &Bytes) -> u64 {
@@ -168,67 +168,25 @@ fn assert_exact_counts(content: &Content) {
     );
 }
 
-/// A simple implementation of the operations, which shares no code with [`apply_entries`].
-#[derive(Default)]
-struct Model {
-    keys: BTreeMap<Bytes, (u64, u64, u64, u32)>,
-    /// Number of entries that have changed keys.
-    changes: u64,
-}
-
 impl Model {
-    /// Applies the writes that `log` has generated since the last call.
+    /// Applies the writes that `log` has generated since the last call. The index knows only the lengths of
+    /// their values.
     fn run(&mut self, log: &mut LogGen) -> Vec<WriteResult> {
-        let writes = log.writes.drain(..);
-        writes
-            .map(|(record, required)| self.write(&record, required))
-            .collect()
-    }
-
-    fn write(&mut self, record: &RecordRef, precondition: Option<u64>) -> WriteResult {
-        let revision = self.changes + 2;
-        let old = self.keys.get(&record.key).copied();
-        let current = old.map_or(0, |(_, modified, _, _)| modified);
-        let existed = old.is_some();
-        let succeeded = precondition.is_none_or(|required| required == current);
-        if succeeded && (existed || !record.is_delete) {
-            self.changes += 1;
-        }
-        if succeeded && !record.is_delete {
-            let (created, version) = old.map_or((revision, 0), |(created, _, version, _)| (created, version));
-            self.keys.insert(
-                record.key.clone(),
-                (created, revision, version + 1, record.value_ref.value_len),
-            );
-        } else if succeeded {
-            self.keys.remove(&record.key);
-        }
-        let mod_revision = self
-            .keys
-            .get(&record.key)
-            .map_or(0, |(_, modified, _, _)| *modified);
-        WriteResult {
-            succeeded,
-            deleted: succeeded && existed && record.is_delete,
-            mod_revision,
-            revision: self.changes + 1,
-        }
+        let write = |(record, required): (RecordRef, _)| {
+            let value = vec![0; record.value_ref.value_len as usize].into();
+            self.write(record.key, (!record.is_delete).then_some(value), required)
+        };
+        log.writes.drain(..).map(write).collect()
     }
 
     fn assert_same(&self, content: &Content) {
         let rows = content.rows.iter().map(|(key, entry)| {
-            let value_len = entry.value_len() as u32;
             (
                 key.clone(),
-                (
-                    entry.create_revision,
-                    entry.mod_revision,
-                    entry.version,
-                    value_len,
-                ),
+                ModelRow::of(entry, vec![0; entry.value_len()].into()),
             )
         });
-        assert!(rows.eq(self.keys.iter().map(|(key, row)| (key.clone(), *row))));
+        assert!(rows.eq(self.rows.clone()));
     }
 }
 
@@ -261,7 +219,7 @@ fn both_engines_match_the_model() {
             },
         };
         let rocks = RocksIndex::open(dir.path(), &options).unwrap();
-        let (map, mut model) = (MapIndex::new(), Model::default());
+        let (map, mut model) = (MapIndex::new(), Model::new());
         let mut log = LogGen::new(seed, 50);
         for step in 0..60 {
             let count = log.rng.random_range(1..30);

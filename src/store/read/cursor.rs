@@ -200,3 +200,64 @@ impl Cursor {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use nezha_api::log::SetHistoryLimit;
+    use nezha_api::log::request::Request;
+    use nezha_vlog::Command;
+    use nezha_vlog::fs::CrashFs;
+
+    use super::*;
+    use crate::tests::fixture::Fixture;
+
+    #[test]
+    fn a_scan_of_the_past_continues_across_batches_and_ends_at_its_limits() {
+        let mut fixture = Fixture::in_memory(&CrashFs::new(), &Arc::default());
+        fixture.request(Request::SetHistoryLimit(SetHistoryLimit {
+            bytes_max: 1 << 30,
+            clock_ms: 1,
+        }));
+        let keys = Vec::from_iter((0..2 * BATCH_KEYS_MAX + 1).map(|n| format!("{n:020}")));
+        for key in &keys {
+            fixture.command(Command::put(key.as_bytes(), key.as_bytes()));
+        }
+        fixture.command(Command::delete(keys[BATCH_KEYS_MAX].as_bytes()));
+        fixture.apply();
+        let (all, batch) = (keys.len() as u64, BATCH_KEYS_MAX as u64);
+        let cases = [
+            (all, u64::MAX, all, Rest::Nothing),
+            (batch, u64::MAX, batch, Rest::BeyondLimit),
+            (u64::MAX, 40 * batch + 1, batch + 1, Rest::BeyondLimit),
+        ];
+        for ((rows_left, bytes_left, count, end), reverse) in
+            cases.into_iter().flat_map(|case| [(case, false), (case, true)])
+        {
+            let scan = KeyScan {
+                view: Arc::new(PinnedView::of(fixture.store.super_version()).unwrap()),
+                revision: all + 1,
+                range: ScanRange {
+                    reverse,
+                    ..ScanRange::all()
+                },
+                rows_left,
+                bytes_left,
+            };
+            let (mut cursor, mut values, mut rest) = (Cursor::scan(scan, false), Vec::new(), Rest::Rows(0));
+            while let Rest::Rows(_) = rest {
+                rest = cursor
+                    .read_piece(1000, &|| false, |row| values.push(row.value))
+                    .unwrap();
+            }
+            let mut expected = keys.clone();
+            if reverse {
+                expected.reverse();
+            }
+            assert!(
+                values == expected[..count as usize],
+                "{count} rows, reverse: {reverse}"
+            );
+            assert_eq!(rest, end);
+        }
+    }
+}

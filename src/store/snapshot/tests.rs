@@ -14,7 +14,8 @@ use rand::{RngExt, SeedableRng};
 use super::format::KeyMeta;
 use super::stager::SnapshotStager;
 use crate::index::{AppliedState, MapEngine, RocksEngine, RocksOptions, ValueLocation};
-use crate::tests::store::{Node, Rows, id, options, rows};
+use crate::tests::fixture::{Fixture, id, options, rows};
+use crate::tests::model::Rows;
 use crate::*;
 
 /// Last log index of the test snapshots; higher than in all test logs.
@@ -78,12 +79,8 @@ pub(crate) fn stage(store: &Store, rows: &Rows) -> Result<StagedSnapshot, StoreE
     staging.finish(meta())
 }
 
-fn node(fs: &CrashFs, engine: &Arc<MapEngine>) -> Node {
-    Node::open(Arc::new(fs.clone()), Arc::clone(engine) as Arc<dyn Engine>).unwrap()
-}
-
-fn old_node(fs: &CrashFs, engine: &Arc<MapEngine>) -> (Node, Rows) {
-    let mut node = node(fs, engine);
+fn old_node(fs: &CrashFs, engine: &Arc<MapEngine>) -> (Fixture, Rows) {
+    let mut node = Fixture::in_memory(fs, engine);
     for number in 0..10 {
         node.put(format!("old-{number}").as_bytes(), &[number; 100]);
     }
@@ -122,16 +119,8 @@ pub(crate) fn assert_exact_counts(super_version: &SuperVersion) {
 fn replaced_store_stays_readable_while_pinned_with_rocksdb() {
     let dir = tempfile::tempdir().unwrap();
     let engine: Arc<dyn Engine> = Arc::new(RocksEngine::new(&RocksOptions::default()));
-    let open = || {
-        let data = Arc::new(DataDir::open(dir.path()).unwrap());
-        Store::open(data, Arc::clone(&engine), options()).unwrap()
-    };
-    let (store, writer, _) = open();
-    let mut node = Node {
-        store,
-        writer,
-        history: BTreeMap::from([(0, Rows::new())]),
-    };
+    let open = || Fixture::in_dir(dir.path(), engine.clone());
+    let mut node = open();
     for number in 0..10 {
         node.put(format!("old-{number}").as_bytes(), &[number; 100]);
     }
@@ -192,12 +181,7 @@ fn replaced_store_stays_readable_while_pinned_with_rocksdb() {
 
     // The log continues after the snapshot, even after a restart: `installed_at` allows the short log.
     drop(node);
-    let (store, writer, _) = open();
-    let mut node = Node {
-        store,
-        writer,
-        history: BTreeMap::from([(0, new_rows.clone())]),
-    };
+    let mut node = open();
     node.store
         .log()
         .purge(id(SNAPSHOT_AT), Box::new(|done| done.unwrap()))
@@ -207,7 +191,7 @@ fn replaced_store_stays_readable_while_pinned_with_rocksdb() {
     assert_eq!(node.store.index().state().applied, Some(id(SNAPSHOT_AT + 1)));
     assert_eq!(node.rows(), node.history[&(SNAPSHOT_AT + 1)]);
     drop(node);
-    let (store, ..) = open();
+    let store = open().store;
     assert_eq!(store.index().state().keys, new_rows.len() as u64 + 1);
 }
 
@@ -309,7 +293,7 @@ fn empty_snapshot_can_be_installed() {
     drop(staged);
     assert!(node_before.rows().is_empty());
     drop(node_before);
-    let node = node(&fs, &engine);
+    let node = Fixture::in_memory(&fs, &engine);
     assert!(node.rows().is_empty());
     let state = node.store.index().state();
     assert_eq!(state.applied, Some(id(SNAPSHOT_AT)));

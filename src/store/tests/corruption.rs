@@ -1,7 +1,7 @@
 //! Goal: a read or a gc job that finds a corrupt record quarantines the segment. The job stops without
 //! copying the record, later jobs rewrite only the other segments, and the corrupt one is deleted when it has
 //! no live records.
-//! Method: the node without Raft of `tests/store.rs`, with flipped bits in sealed log segments and in value
+//! Method: the node without Raft of `tests/fixture.rs`, with flipped bits in sealed log segments and in value
 //! segments.
 
 use std::ops::ControlFlow;
@@ -13,8 +13,8 @@ use nezha_vlog::fs::CrashFs;
 
 use crate::gc::{Fetched, RewriteStats, rewrite};
 use crate::index::{MapEngine, ValueLocation};
+use crate::tests::fixture::Fixture;
 use crate::tests::repair::{fetch_from, repair_all, scrub_node};
-use crate::tests::store::Node;
 use crate::*;
 
 const VALUE_BYTES: usize = 1500;
@@ -24,31 +24,23 @@ fn key(n: usize) -> Vec<u8> {
 }
 
 /// Creates a node with 60 keys in several sealed and purged log segments.
-fn filled(fs: &CrashFs) -> Node {
+fn filled(fs: &CrashFs) -> Fixture {
     let engine = Arc::new(MapEngine::default());
-    let mut node = Node::open(Arc::new(fs.clone()), engine).unwrap();
+    let mut node = Fixture::open(Arc::new(fs.clone()), engine).unwrap();
     for n in 0..60 {
         node.put(&key(n), &[n as u8; VALUE_BYTES]);
     }
-    purge(&mut node);
+    node.purge();
     node
 }
 
-fn purge(node: &mut Node) {
-    node.apply();
-    let applied = node.store.flush().unwrap().unwrap();
-    let log = node.store.log();
-    log.purge(applied, Box::new(|done| done.unwrap())).unwrap();
-    node.step();
-}
-
 /// Flips a bit in the value of a key; returns its segment and file.
-pub(super) fn flip(fs: &CrashFs, node: &Node, key: &[u8]) -> (SegmentId, PathBuf, u64) {
+pub(super) fn flip(fs: &CrashFs, node: &Fixture, key: &[u8]) -> (SegmentId, PathBuf, u64) {
     flip_at(fs, node, key, 700)
 }
 
 /// Flips a bit in the record of a key, `skip` bytes after its start.
-fn flip_at(fs: &CrashFs, node: &Node, key: &[u8], skip: u64) -> (SegmentId, PathBuf, u64) {
+fn flip_at(fs: &CrashFs, node: &Fixture, key: &[u8], skip: u64) -> (SegmentId, PathBuf, u64) {
     let super_version = node.store.super_version();
     let ValueLocation::At(at) = super_version.index().get(key).unwrap().unwrap().location else {
         panic!("value is inline")
@@ -67,17 +59,17 @@ fn flip_at(fs: &CrashFs, node: &Node, key: &[u8], skip: u64) -> (SegmentId, Path
     (at.segment, path, at.offset)
 }
 
-fn stats(node: &Node) -> Vec<SegmentStat> {
+fn stats(node: &Fixture) -> Vec<SegmentStat> {
     node.store.segment_stats(u64::MAX).unwrap().segments
 }
 
-fn stat(node: &Node, id: SegmentId) -> SegmentStat {
+fn stat(node: &Fixture, id: SegmentId) -> SegmentStat {
     let found = stats(node).into_iter().find(|stat| stat.id == id);
     found.expect("the file exists")
 }
 
 /// Rewrites the eligible segments of a level.
-fn run_gc(node: &Node, level: u8) -> Result<RewriteStats, StoreError> {
+fn run_gc(node: &Fixture, level: u8) -> Result<RewriteStats, StoreError> {
     let inputs = stats(node)
         .into_iter()
         .filter(|stat| stat.eligible && stat.level == level);
@@ -96,7 +88,7 @@ fn run_gc(node: &Node, level: u8) -> Result<RewriteStats, StoreError> {
 }
 
 /// Asserts that reads of the `corrupt` keys report their file, and that all other keys are readable.
-fn assert_only_corrupt(node: &Node, corrupt: &[(Vec<u8>, PathBuf)]) {
+fn assert_only_corrupt(node: &Fixture, corrupt: &[(Vec<u8>, PathBuf)]) {
     for n in 0..60 {
         let got = node.store.super_version().get(&key(n));
         match corrupt.iter().find(|(corrupt, _)| *corrupt == key(n)) {
@@ -146,7 +138,7 @@ fn gc_job_quarantines_a_corrupt_segment() {
     for n in 0..60 {
         node.put(&key(n), &[n as u8; VALUE_BYTES]);
     }
-    purge(&mut node);
+    node.purge();
     let last = stat(&node, segment);
     assert_eq!((last.live_bytes, last.eligible), (0, true));
     run_gc(&node, LEVEL_LOG).unwrap();
@@ -173,7 +165,7 @@ fn corrupt_key_stops_gc_only_if_its_record_is_live() {
     node = filled(&fs);
     flip_at(&fs, &node, &key(10), in_key);
     node.put(&key(10), &[10; VALUE_BYTES]);
-    purge(&mut node);
+    node.purge();
     assert!(run_gc(&node, LEVEL_LOG).unwrap().finished);
     assert!(!node.store.marks().is_corrupt());
     assert_only_corrupt(&node, &[]);
@@ -281,7 +273,7 @@ fn a_lost_value_is_named_until_it_is_overwritten() {
     assert_eq!(flip(&fs, &node, &key(2)).0, segment);
     assert_eq!(scrub_node(&node), 1);
     repair_all(&mut node, |_, _| Fetched::Unavailable);
-    let missing = |node: &Node| node.store.marks().corrupt_files().remove(0).missing;
+    let missing = |node: &Fixture| node.store.marks().corrupt_files().remove(0).missing;
     assert!(missing(&node).may_exist && missing(&node).keys == [key(1), key(2)]);
 
     repair_all(&mut node, fetch_from(&other));

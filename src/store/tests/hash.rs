@@ -1,6 +1,6 @@
 //! Goal: the hash depends on each field of each key, and not on the locations of values. It covers exactly
 //! the requested log index, even while entries are applied.
-//! Method: golden values, and one change per field; the node without Raft of `tests/store.rs`, before and after
+//! Method: golden values, and one change per field; the node without Raft of `tests/fixture.rs`, before and after
 //! gc, and with another inline limit; threads that request future log indices.
 
 use std::ops::{Bound, ControlFlow};
@@ -19,15 +19,11 @@ use rand::rngs::StdRng;
 use crate::gc::rewrite;
 use crate::hash::{RangeHash, StateHash};
 use crate::index::{MapEngine, ScanRange, ValueLocation};
-use crate::tests::store::{Node, options};
+use crate::tests::fixture::{Fixture, options};
 use crate::*;
 
 /// Limits only the duration of a failing test.
 const TIMEOUT: Duration = Duration::from_secs(60);
-
-fn open(fs: &CrashFs, engine: &Arc<MapEngine>) -> Node {
-    Node::open(Arc::new(fs.clone()), Arc::clone(engine) as Arc<dyn Engine>).unwrap()
-}
 
 fn options_at(applied_index: u64) -> HashOptions {
     HashOptions {
@@ -112,8 +108,8 @@ fn hash_depends_on_every_field() {
 }
 
 /// Returns a node that has applied `requests`.
-fn after(requests: impl IntoIterator<Item = Request>) -> Node {
-    let mut node = open(&CrashFs::new(), &Arc::default());
+fn after(requests: impl IntoIterator<Item = Request>) -> Fixture {
+    let mut node = Fixture::in_memory(&CrashFs::new(), &Arc::default());
     for (index, request) in (1..).zip(requests) {
         node.append(
             index,
@@ -199,7 +195,7 @@ fn pages_of_the_system_table_cover_each_row_once() {
 #[test]
 fn hash_does_not_depend_on_value_locations() {
     let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
-    let mut node = open(&fs, &engine);
+    let mut node = Fixture::in_memory(&fs, &engine);
     let mut rng = StdRng::seed_from_u64(7);
     while node.store.log().segments().len() < 5 {
         node.write(&mut rng);
@@ -225,7 +221,7 @@ fn hash_does_not_depend_on_value_locations() {
     assert_ne!(before.digest, keys_before.digest);
 
     // The same log on a replica without inline values.
-    let other = open(&CrashFs::new(), &Arc::new(MapEngine::default()));
+    let other = Fixture::in_memory(&CrashFs::new(), &Arc::new(MapEngine::default()));
     let metas = node.store.log().entries_without_values(1..last + 1, 0).unwrap();
     other.store.apply(metas, &ApplyContext::default()).unwrap();
     let keys_only = HashOptions {
@@ -282,7 +278,7 @@ fn hash_does_not_depend_on_value_locations() {
 #[test]
 fn corruption_fails_the_hash() {
     let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
-    let mut node = open(&fs, &engine);
+    let mut node = Fixture::in_memory(&fs, &engine);
     node.put(b"a", &[1; 500]);
     node.put(b"b", &[2; 500]);
     node.apply();
@@ -307,7 +303,7 @@ fn corruption_fails_the_hash() {
 
 /// Returns the hash at each log index, from a node that applies one entry at a time.
 fn hash_at_each_index(metas: &[nezha_vlog::Entry]) -> Vec<[u8; 32]> {
-    let node = open(&CrashFs::new(), &Arc::new(MapEngine::default()));
+    let node = Fixture::in_memory(&CrashFs::new(), &Arc::new(MapEngine::default()));
     let digests = metas.iter().map(|meta| {
         node.store
             .apply(vec![meta.clone()], &ApplyContext::default())
@@ -324,7 +320,7 @@ fn hash_at_each_index(metas: &[nezha_vlog::Entry]) -> Vec<[u8; 32]> {
 #[test]
 fn hash_covers_exactly_the_requested_index() {
     let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
-    let mut node = open(&fs, &engine);
+    let mut node = Fixture::in_memory(&fs, &engine);
     let mut rng = StdRng::seed_from_u64(8);
     for _ in 0..200 {
         node.write(&mut rng);
@@ -389,7 +385,7 @@ fn hash_covers_exactly_the_requested_index() {
 #[test]
 fn slow_waiter_does_not_block_apply_forever() {
     let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
-    let mut node = open(&fs, &engine);
+    let mut node = Fixture::in_memory(&fs, &engine);
     node.put(b"a", b"1");
     let store = &node.store;
     let until = std::time::Instant::now() + TIMEOUT;

@@ -4,9 +4,9 @@
 //! regularly compares each replica with a simple model, and its state hash with those of the others. It
 //! counts the events, and fails if one never happens. `NEZHA_SEED=n` replays one sequence.
 
-mod model;
 mod past;
 mod replica;
+mod sequence;
 
 use std::collections::BTreeMap;
 
@@ -14,11 +14,12 @@ use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use super::model::{Model, ModelRow};
 use crate::SuperVersion;
 use crate::history::tests::assert_exact_live_bytes;
 use crate::index::{IndexEntry, ScanItem, ScanRange};
-use model::{INLINE_MAX, Model, Row, State};
 use replica::{Gc, Profile, Replica};
+use sequence::{INLINE_MAX, Sequence};
 
 const SEEDS: u64 = 160;
 /// Number of log entries in a sequence.
@@ -135,7 +136,7 @@ fn replicas_with_different_settings_are_equal() {
     println!("{events:#?}");
     let missing: Vec<_> = EVENTS
         .iter()
-        .filter(|event| !events.0.contains_key(*event))
+        .filter(|event| events.0.get(*event).is_none_or(|times| *times == 0))
         .collect();
     assert!(
         missing.is_empty() || seeds.end - seeds.start < SEEDS,
@@ -144,11 +145,11 @@ fn replicas_with_different_settings_are_equal() {
 }
 
 fn play(seed: u64, events: &mut Events) {
-    let model = Model::new(seed, ENTRIES, events);
+    let sequence = Sequence::new(seed, ENTRIES, events);
     let mut rng = StdRng::seed_from_u64(!seed);
     let mut replicas: Vec<Replica> = profiles(&mut rng)
         .into_iter()
-        .map(|profile| Replica::new(profile, &model, rng.random()))
+        .map(|profile| Replica::new(profile, &sequence, rng.random()))
         .collect();
     for goal in (COMPARE_INTERVAL..=ENTRIES).step_by(COMPARE_INTERVAL as usize) {
         while replicas
@@ -162,7 +163,7 @@ fn play(seed: u64, events: &mut Events) {
                 replica.step(goal);
             }
             if rng.random_range(0..20) == 0 {
-                check(replica, &model);
+                check(replica, &sequence);
             }
         }
         for at in 0..replicas.len() {
@@ -171,34 +172,34 @@ fn play(seed: u64, events: &mut Events) {
             if replicas[at].profile.lags && behind {
                 let source = replicas[from].store().clone();
                 replicas[at].install(&source);
-                check(&mut replicas[at], &model);
+                check(&mut replicas[at], &sequence);
             }
         }
         let mut hashes = BTreeMap::new();
         for replica in &mut replicas {
             replica.catch_up(goal);
-            let hash = check(replica, &model);
+            let hash = check(replica, &sequence);
             hashes.entry(hash).or_insert_with(Vec::new).push(replica.name());
         }
         assert_eq!(hashes.len(), 1, "state hashes differ at {goal}: {hashes:?}");
     }
     for replica in &mut replicas {
         replica.gc_everything();
-        check(replica, &model);
+        check(replica, &sequence);
         replica.crash();
         replica.catch_up(ENTRIES);
-        check(replica, &model);
+        check(replica, &sequence);
         events.merge(&replica.events);
     }
 }
 
 /// Compares all rows and counts of a replica with the model, and returns its state hash.
-fn check(replica: &mut Replica, model: &Model) -> [u8; 32] {
+fn check(replica: &mut Replica, sequence: &Sequence) -> [u8; 32] {
     let name = replica.name();
-    let expected = model.state(replica.applied());
+    let expected = sequence.state(replica.applied());
     let super_version = replica.store().super_version();
     let state = super_version.index().state();
-    let found = State {
+    let found = Model {
         applied: state.applied,
         revision: state.revision,
         membership_log_id: state.membership_log_id,
@@ -233,28 +234,19 @@ fn check(replica: &mut Replica, model: &Model) -> [u8; 32] {
         let got = super_version
             .get(&key)
             .unwrap()
-            .map(|(entry, value)| row(entry, value));
+            .map(|(entry, value)| ModelRow::of(&entry, value));
         assert_eq!(got.as_ref(), expected.rows.get(&key), "{name}: {key:?}");
     }
     past::check_past(
         &replica.store().clone(),
-        model,
+        sequence,
         &mut replica.rng,
         &mut replica.events,
     )
 }
 
-fn row(entry: IndexEntry, value: Bytes) -> Row {
-    Row {
-        value,
-        create_revision: entry.create_revision,
-        mod_revision: entry.mod_revision,
-        version: entry.version,
-    }
-}
-
 /// Returns the rows of a range in scan order. Compares all ways to read a value.
-fn rows(super_version: &SuperVersion, range: &ScanRange) -> Vec<(Bytes, Row)> {
+fn rows(super_version: &SuperVersion, range: &ScanRange) -> Vec<(Bytes, ModelRow)> {
     let mut rows = Vec::new();
     visit(super_version, range, &mut |key, entry| {
         let value = super_version.read(&entry, &key).unwrap();
@@ -264,7 +256,7 @@ fn rows(super_version: &SuperVersion, range: &ScanRange) -> Vec<(Bytes, Row)> {
         if let Some(record) = super_version.read_record(&entry, &key).unwrap() {
             assert_eq!(record, nezha_vlog::encode_record(entry.log_index, &key, &value));
         }
-        rows.push((key, row(entry, value)));
+        rows.push((key, ModelRow::of(&entry, value)));
     });
     rows
 }

@@ -1,10 +1,12 @@
 //! Tests of the whole store.
 
 mod corruption;
+pub mod fixture;
 mod hash;
-pub mod metamorphic;
+mod metamorphic;
+pub mod model;
 #[cfg(feature = "testing")]
 mod planted_bugs;
 mod repair;
-pub mod steps;
-pub mod store;
+mod steps;
+mod store;

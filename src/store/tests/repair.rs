@@ -13,18 +13,18 @@ use nezha_vlog::fs::{CrashFs, Fs};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::store::{Node, RocksBelow};
-use crate::gc::tests::{inputs, job, purge};
+use super::fixture::{Fixture, RocksBelow};
+use crate::gc::tests::{inputs, job};
 use crate::gc::{Fetched, plan_repair, repair, rewrite, scrub, update_marks};
 use crate::index::{IndexError, MapEngine};
 use crate::*;
 
 /// Returns the number of corrupt files.
-pub(super) fn scrub_node(node: &Node) -> u64 {
+pub(super) fn scrub_node(node: &Fixture) -> u64 {
     scrub(&node.store, &node.store.data().peers().unwrap(), &mut |_| {}).unwrap()
 }
 
-pub(super) fn fetch_from(other: &Node) -> impl Fn(&[u8], &IndexEntry) -> Fetched {
+pub(super) fn fetch_from(other: &Fixture) -> impl Fn(&[u8], &IndexEntry) -> Fetched {
     |key, entry| {
         let found = other
             .store
@@ -35,7 +35,7 @@ pub(super) fn fetch_from(other: &Node) -> impl Fn(&[u8], &IndexEntry) -> Fetched
 }
 
 /// Makes one attempt for each marked segment, with the steps of the gc worker.
-pub(super) fn repair_all(node: &mut Node, fetch: impl Fn(&[u8], &IndexEntry) -> Fetched) {
+pub(super) fn repair_all(node: &mut Fixture, fetch: impl Fn(&[u8], &IndexEntry) -> Fetched) {
     node.apply();
     for id in update_marks(&node.store) {
         if node
@@ -50,7 +50,7 @@ pub(super) fn repair_all(node: &mut Node, fetch: impl Fn(&[u8], &IndexEntry) -> 
                 .rotate(0, Box::new(|done| done.unwrap()))
                 .unwrap();
         }
-        purge(node);
+        node.purge();
         let job = plan_repair(&node.store.super_version(), id).unwrap();
         let mut fetch =
             |wanted: Vec<(Bytes, _)>| wanted.iter().map(|(key, entry)| fetch(key, entry)).collect();
@@ -60,7 +60,7 @@ pub(super) fn repair_all(node: &mut Node, fetch: impl Fn(&[u8], &IndexEntry) -> 
     update_marks(&node.store);
 }
 
-fn request(node: &mut Node, request: Request) {
+fn request(node: &mut Fixture, request: Request) {
     let index = node.last() + 1;
     node.append(index, Payload::Command(command::request(request).seal(index)));
     node.apply();
@@ -68,8 +68,8 @@ fn request(node: &mut Node, request: Request) {
 
 /// Creates a node with current and past values in all kinds of segments. Its oldest bucket has compacted
 /// revisions. All values have the same length, so that only their bytes distinguish the versions of a key.
-fn filled(fs: &CrashFs, engine: impl Engine + 'static) -> Node {
-    let mut node = Node::open(Arc::new(fs.clone()), Arc::new(engine)).unwrap();
+fn filled(fs: &CrashFs, engine: impl Engine + 'static) -> Fixture {
+    let mut node = Fixture::open(Arc::new(fs.clone()), Arc::new(engine)).unwrap();
     let (bytes_max, clock_ms) = (1 << 30, 1);
     request(
         &mut node,
@@ -79,7 +79,7 @@ fn filled(fs: &CrashFs, engine: impl Engine + 'static) -> Node {
         node.put(&[if n < 20 { n } else { n % 10 }], &[n; 200]);
         if n == 70 {
             request(&mut node, Request::Compact(40));
-            purge(&mut node);
+            node.purge();
             rewrite(&node.store, &job(inputs(&node), 1), 1, &mut |_| Continue(())).unwrap();
             node.store.delete_obsolete_files().unwrap();
         }
@@ -88,7 +88,7 @@ fn filled(fs: &CrashFs, engine: impl Engine + 'static) -> Node {
     node
 }
 
-fn snapshot(node: &Node) -> Vec<u8> {
+fn snapshot(node: &Fixture) -> Vec<u8> {
     let mut bytes = Vec::new();
     export(&node.store.super_version(), &mut bytes, |_| {}).unwrap();
     bytes
@@ -125,7 +125,7 @@ fn any_flipped_bit_of_a_segment_is_found_and_repaired() {
 #[test]
 fn flipped_bits_of_an_open_index_are_found() {
     let dir = tempfile::tempdir().unwrap();
-    let mut node = Node::open(Arc::new(CrashFs::new()), Arc::new(RocksBelow(dir.path().into()))).unwrap();
+    let mut node = Fixture::open(Arc::new(CrashFs::new()), Arc::new(RocksBelow(dir.path().into()))).unwrap();
     for n in 0..150 {
         node.put(&[n], &[n; 200]);
     }

@@ -4,205 +4,17 @@
 //! crashes of log and values; a copy of the directory simulates a crash of RocksDB.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use nezha_vlog::fs::{CrashFs, Fs, OsFs};
-use nezha_vlog::{Command, Entry, Payload, RecoveryCase, Vote};
+use nezha_vlog::{Entry, Payload, RecoveryCase};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::index::{IndexError, MapEngine, RocksEngine, RocksIndex, RocksOptions, ScanItem, ScanRange};
+use super::fixture::{Fixture, RocksBelow, id, options, root};
+use super::model::Rows;
+use crate::index::{MapEngine, RocksEngine, RocksOptions};
 use crate::*;
-
-/// Value and revision by key.
-pub(crate) type Rows = BTreeMap<Vec<u8>, (Vec<u8>, u64)>;
-
-pub(crate) fn id(index: u64) -> LogId {
-    LogId {
-        term: 1,
-        node: 1,
-        index,
-    }
-}
-
-/// Data directory in the `CrashFs`.
-pub(crate) fn root() -> PathBuf {
-    PathBuf::from("/data")
-}
-
-pub(crate) fn options() -> StoreOptions {
-    let log = nezha_vlog::Options::default()
-        .with_segment_bytes(16 << 10)
-        .with_cache_bytes(0);
-    StoreOptions {
-        inline_value_max: 16,
-        value_segment_bytes: 1 << 20,
-        relocate_keys: 4,
-        // Jobs over log segments look their keys up, and all others scan the index.
-        gc_lookup_cost: 0,
-        log,
-        ..StoreOptions::default()
-    }
-}
-
-/// RocksDB engine that maps each path in the `CrashFs` to a directory below a real one.
-pub(crate) struct RocksBelow(pub PathBuf);
-
-impl RocksBelow {
-    fn real(&self, dir: &Path) -> PathBuf {
-        self.0.join(dir.strip_prefix("/").unwrap())
-    }
-}
-
-impl Engine for RocksBelow {
-    fn open(&self, dir: &Path) -> Result<Arc<dyn Index>, IndexError> {
-        std::fs::create_dir_all(self.real(dir)).unwrap();
-        let options = RocksOptions {
-            write_buffer_bytes: 64 << 10,
-            write_buffers_merged: 1,
-            ..RocksOptions::default()
-        };
-        Ok(Arc::new(RocksIndex::open(&self.real(dir), &options)?))
-    }
-
-    fn removed(&self, dir: &Path) {
-        let _ = std::fs::remove_dir_all(self.real(dir));
-    }
-}
-
-/// A node without Raft.
-pub(crate) struct Node {
-    pub store: Store,
-    pub writer: Writer,
-    /// Expected rows after each log index.
-    pub history: BTreeMap<u64, Rows>,
-}
-
-/// Opens a store. A new one gets a vote, as each log has.
-pub(crate) fn open_store(
-    fs: Arc<dyn Fs>,
-    engine: Arc<dyn Engine>,
-    options: StoreOptions,
-) -> Result<(Store, Writer), StoreError> {
-    let data = Arc::new(DataDir::unlocked(fs, &root()).unwrap());
-    let (store, mut writer, _) = Store::open(data, engine, options)?;
-    if store.log().vote().is_none() {
-        let vote = Vote {
-            term: 1,
-            node: 1,
-            committed: true,
-        };
-        store
-            .log()
-            .save_vote(vote, Box::new(|done| done.unwrap()))
-            .unwrap();
-        while writer.step().unwrap().is_some() {}
-    }
-    Ok((store, writer))
-}
-
-impl Node {
-    pub fn open(fs: Arc<dyn Fs>, engine: Arc<dyn Engine>) -> Result<Node, StoreError> {
-        Node::open_with(fs, engine, options())
-    }
-
-    pub fn open_with(
-        fs: Arc<dyn Fs>,
-        engine: Arc<dyn Engine>,
-        options: StoreOptions,
-    ) -> Result<Node, StoreError> {
-        let (store, writer) = open_store(fs, engine, options)?;
-        Ok(Node {
-            store,
-            writer,
-            history: BTreeMap::from([(0, Rows::new())]),
-        })
-    }
-
-    pub fn step(&mut self) {
-        while self.writer.step().unwrap().is_some() {}
-    }
-
-    pub fn last(&self) -> u64 {
-        self.store.log().last_log_id().map_or(0, |id| id.index)
-    }
-
-    pub fn append(&mut self, index: u64, payload: Payload) {
-        let entry = Entry {
-            log_id: id(index),
-            payload,
-        };
-        self.store
-            .log()
-            .append(vec![entry], Box::new(|done| done.unwrap()))
-            .unwrap();
-        self.step();
-    }
-
-    pub fn put(&mut self, key: &[u8], value: &[u8]) {
-        let index = self.last() + 1;
-        self.append(index, Payload::Command(Command::put(key, value).seal(index)));
-        let mut rows = self.history.last_key_value().unwrap().1.clone();
-        rows.insert(key.to_vec(), (value.to_vec(), index));
-        self.history.insert(index, rows);
-    }
-
-    pub fn delete(&mut self, key: &[u8]) {
-        let index = self.last() + 1;
-        self.append(index, Payload::Command(Command::delete(key).seal(index)));
-        let mut rows = self.history.last_key_value().unwrap().1.clone();
-        rows.remove(key);
-        self.history.insert(index, rows);
-    }
-
-    /// Writes a random put or delete; values are small or large, and keys are reused.
-    pub fn write(&mut self, rng: &mut StdRng) {
-        let key = format!("key-{}", rng.random_range(0..30)).into_bytes();
-        if rng.random_range(0..5) == 0 {
-            return self.delete(&key);
-        }
-        let len = [
-            rng.random_range(0..16),
-            rng.random_range(17..600),
-            rng.random_range(1000..3000),
-        ];
-        let value = vec![rng.random(); len[rng.random_range(0..3)]];
-        self.put(&key, &value);
-    }
-
-    /// Applies all log entries that the index does not contain yet.
-    pub fn apply(&self) {
-        let applied = self.store.index().state().applied;
-        let from = applied.map_or(1, |applied| applied.index + 1);
-        let metas = self
-            .store
-            .log()
-            .entries_without_values(from..self.last() + 1, options().inline_value_max)
-            .unwrap();
-        self.store.apply(metas, &ApplyContext::default()).unwrap();
-    }
-
-    /// Returns all rows with their verified values.
-    pub fn rows(&self) -> Rows {
-        rows(&self.store.super_version())
-    }
-}
-
-pub(crate) fn rows(super_version: &SuperVersion) -> Rows {
-    let mut rows = Rows::new();
-    let mut visit = |item| {
-        if let ScanItem::Row { key, entry } = item {
-            let value = super_version.read(&entry, &key).unwrap();
-            if let Some(read) = super_version.try_read(&entry, &key).unwrap() {
-                assert_eq!(read, value);
-            }
-            rows.insert(key.to_vec(), (value.to_vec(), entry.log_index));
-        }
-        std::ops::ControlFlow::Continue(())
-    };
-    super_version.index().scan(&ScanRange::all(), &mut visit).unwrap();
-    rows
-}
 
 pub(crate) fn copy_tree(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
@@ -217,11 +29,11 @@ pub(crate) fn copy_tree(from: &Path, to: &Path) {
     }
 }
 
-fn map_node(fs: &CrashFs, engine: &Arc<MapEngine>) -> Result<Node, StoreError> {
-    Node::open(Arc::new(fs.clone()), Arc::clone(engine) as Arc<dyn Engine>)
+fn map_node(fs: &CrashFs, engine: &Arc<MapEngine>) -> Result<Fixture, StoreError> {
+    Fixture::open(Arc::new(fs.clone()), Arc::clone(engine) as Arc<dyn Engine>)
 }
 
-fn inconsistency_of(result: Result<Node, StoreError>) -> Inconsistency {
+fn inconsistency_of(result: Result<Fixture, StoreError>) -> Inconsistency {
     match result.err().expect("the store must not open") {
         StoreError::Inconsistent { inconsistency, .. } => inconsistency,
         other => panic!("{other}"),
@@ -236,16 +48,12 @@ fn new_store_reopens_with_all_writes() {
     let mut rng = StdRng::seed_from_u64(1);
     let (store, writer, recovered) = Store::open(data(), Arc::clone(&engine), options()).unwrap();
     assert_eq!(recovered.case, RecoveryCase::NewLog);
-    let mut node = Node {
-        store,
-        writer,
-        history: BTreeMap::from([(0, Rows::new())]),
-    };
+    let mut node = Fixture::new(store, writer);
     for _ in 0..200 {
         node.write(&mut rng);
     }
     node.apply();
-    let expected = node.history.last_key_value().unwrap().1.clone();
+    let expected = node.expected();
     assert_eq!(node.rows(), expected);
     let (entry, value) = node
         .store
@@ -266,11 +74,7 @@ fn new_store_reopens_with_all_writes() {
     assert!(node.store.disk_bytes().unwrap() > bytes);
     drop(node);
     let (store, writer, _) = Store::open(data(), engine, options()).unwrap();
-    let node = Node {
-        store,
-        writer,
-        history: BTreeMap::new(),
-    };
+    let node = Fixture::new(store, writer);
     assert_eq!(node.rows(), expected);
     assert_eq!(node.store.index().flushed(), Some(id(200)));
 }
@@ -284,7 +88,7 @@ fn lost_log_tail_is_detected_with_rocksdb() {
         let dir = tempfile::tempdir().unwrap();
         let real = |name: &str| dir.path().join(name);
         let fs = CrashFs::new();
-        let mut node = Node::open(Arc::new(fs.clone()), Arc::new(RocksBelow(real("live")))).unwrap();
+        let mut node = Fixture::open(Arc::new(fs.clone()), Arc::new(RocksBelow(real("live")))).unwrap();
         let (before, after) = (rng.random_range(1..60), rng.random_range(0..12));
         let flush_at = rng.random_range(0..before + after);
         let mut kept = None;
@@ -310,7 +114,7 @@ fn lost_log_tail_is_detected_with_rocksdb() {
                 "whole" => before + after,
                 _ => flush_at + 1,
             };
-            match Node::open(Arc::new(kept.fork()), Arc::new(RocksBelow(real(case)))) {
+            match Fixture::open(Arc::new(kept.fork()), Arc::new(RocksBelow(real(case)))) {
                 Ok(reopened) => {
                     opened += 1;
                     let last = reopened.last();
@@ -342,7 +146,7 @@ fn lost_log_tail_is_detected_with_rocksdb() {
 }
 
 /// Extends the newest segment of `kept` by a random part of the bytes that `fs` has after it.
-fn lose_tail(fs: &CrashFs, kept: &CrashFs, node: &Node, rng: &mut StdRng) {
+fn lose_tail(fs: &CrashFs, kept: &CrashFs, node: &Fixture, rng: &mut StdRng) {
     let names = kept.list(&node.store.data().log_dir()).unwrap();
     let newest = node.store.data().log_dir().join(names.last().unwrap());
     let (short, long) = (kept.get(&newest).unwrap(), fs.get(&newest).unwrap());

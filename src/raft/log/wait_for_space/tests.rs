@@ -9,14 +9,14 @@ use nezha_vlog::fs::CrashFs;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use tokio::time::timeout;
 
-use crate::tests::{MemberAddrs, log_id, put, run, stage};
+use crate::tests::{Storage, log_id, put, run, stage};
 use crate::types::Vote;
 
 /// Longer than any call that does not wait for space.
 const SHORT_WAIT: Duration = Duration::from_millis(300);
 
-async fn with_entries(count: u64) -> MemberAddrs {
-    let mut node = MemberAddrs::open(CrashFs::new(), Arc::default());
+async fn with_entries(count: u64) -> Storage {
+    let mut node = Storage::open(CrashFs::new(), Arc::default());
     let entries = (0..count).map(|index| put(1, index, b"key", &[7; 2_000]));
     node.append(entries.collect()).await.await.unwrap().unwrap();
     node

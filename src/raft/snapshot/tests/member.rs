@@ -25,7 +25,7 @@ use crate::snapshot::chunker::Snapshot;
 use crate::snapshot::receiver::SnapshotParts;
 use crate::snapshot::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses, TransferTimeouts};
 use crate::state_machine::StateMachine;
-use crate::tests::MemberAddrs;
+use crate::tests::Storage;
 use crate::types::Vote;
 
 /// Fault of one connection.
@@ -105,12 +105,7 @@ pub(super) fn vote(term: u64) -> Vote {
 }
 
 impl Member {
-    pub(super) fn new(
-        node: MemberAddrs,
-        timeouts: TransferTimeouts,
-        term: u64,
-        faults: &[Fault],
-    ) -> Arc<Member> {
+    pub(super) fn new(node: Storage, timeouts: TransferTimeouts, term: u64, faults: &[Fault]) -> Arc<Member> {
         let installer = Arc::new(StateMachineInstaller {
             machine: Arc::new(tokio::sync::Mutex::new(node.machine)),
             vote: vote(term),

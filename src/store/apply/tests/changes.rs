@@ -7,38 +7,42 @@ use super::*;
 fn each_kind_of_write_lists_its_changes() {
     Machine::each(|mut machine| {
         machine.grant(7);
-        machine.append(Command::put(b"a", b"a long value, not inline"));
-        machine.append(command::put(
+        machine
+            .node
+            .command(Command::put(b"a", b"a long value, not inline"));
+        machine.node.command(command::put(
             Default::default(),
             "a".into(),
             "2".into(),
             0,
             Some(2),
         ));
-        machine.append(command::put(
+        machine.node.command(command::put(
             Default::default(),
             "a".into(),
             "not absent".into(),
             0,
             Some(0),
         ));
-        machine.append(command::put(
+        machine.node.command(command::put(
             Default::default(),
             "a".into(),
             "no such lease".into(),
             8,
             None,
         ));
-        machine.append(Command::delete(b"absent"));
-        machine.append(command::put(
+        machine.node.command(Command::delete(b"absent"));
+        machine.node.command(command::put(
             Default::default(),
             "leased".into(),
             "1".into(),
             7,
             None,
         ));
-        machine.append_txn(txn(vec![], vec![put("c", "1"), put("b", "1")], vec![]));
-        machine.append(Command::delete(b"c"));
+        machine
+            .node
+            .txn(txn(vec![], vec![put("c", "1"), put("b", "1")], vec![]));
+        machine.node.command(Command::delete(b"c"));
         machine
             .request(Kind::LeaseRevoke(LeaseRevoke {
                 id: 7,

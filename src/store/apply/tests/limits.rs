@@ -107,13 +107,13 @@ fn a_lease_accepts_new_keys_only_within_its_limits() {
 #[test]
 fn a_read_at_a_revision_sees_the_entries_before_its_transaction() {
     Machine::each(|mut machine| {
-        machine.append(Command::put(b"a", b"1"));
+        machine.node.command(Command::put(b"a", b"1"));
         let read = Op::RequestRange(RangeRequest {
             key: "a".into(),
             revision: 2,
             ..RangeRequest::default()
         });
-        machine.append_txn(txn(vec![], vec![put("b", "1"), read], vec![]));
+        machine.node.txn(txn(vec![], vec![put("b", "1"), read], vec![]));
         let result = machine.last_result().unwrap();
         assert_eq!(read_keys(result), [["a"]]);
     });

@@ -6,23 +6,18 @@
 use std::ops::ControlFlow;
 
 use nezha_gc::plan::{GcReason, Limits, plan};
+use nezha_vlog::Command;
 use nezha_vlog::fs::CrashFs;
-use nezha_vlog::{Command, Entry, Payload};
 
 use crate::gc::{GcStep, RewriteStats, rewrite};
 use crate::index::MapEngine;
-use crate::tests::store::{id, open_store, options};
+use crate::tests::fixture::{Fixture, options};
 use crate::*;
 
 const SEGMENTS: u64 = 10_000;
 const SEGMENT_BYTES: u64 = 4 << 10;
 
-struct Node {
-    store: Store,
-    writer: Writer,
-}
-
-fn open(fs: &CrashFs, engine: &Arc<MapEngine>) -> Node {
+fn open(fs: &CrashFs, engine: &Arc<MapEngine>) -> Fixture {
     let options = StoreOptions {
         value_segment_bytes: 1,
         relocate_keys: 1000,
@@ -31,31 +26,18 @@ fn open(fs: &CrashFs, engine: &Arc<MapEngine>) -> Node {
         log: nezha_vlog::Options::default().with_segment_bytes(SEGMENT_BYTES),
         ..options()
     };
-    let engine = Arc::clone(engine) as Arc<dyn Engine>;
-    let (store, writer) = open_store(Arc::new(fs.clone()), engine, options).unwrap();
-    Node { store, writer }
+    Fixture::open_with(Arc::new(fs.clone()), engine.clone(), options).unwrap()
 }
 
-impl Node {
+impl Fixture {
     /// Writes `keys`, one log segment each, then applies and purges them.
     fn fill(&mut self, keys: impl Iterator<Item = u64>) {
-        let log = self.store.log();
-        let first = log.last_log_id().map_or(1, |last| last.index + 1);
-        for (index, key) in (first..).zip(keys) {
+        for key in keys {
             let value = [7; SEGMENT_BYTES as usize];
-            let command = Command::put(format!("key-{key:06}").as_bytes(), &value);
-            let entry = Entry {
-                log_id: id(index),
-                payload: Payload::Command(command.seal(index)),
-            };
-            log.append(vec![entry], Box::new(|done| done.unwrap())).unwrap();
-            while self.writer.step().unwrap().is_some() {}
+            self.command(Command::put(format!("key-{key:06}").as_bytes(), &value));
         }
-        let metas = log.entries_without_values(first..u64::MAX, 0).unwrap();
-        self.store.apply(metas, &ApplyContext::default()).unwrap();
-        let applied = self.store.flush().unwrap().unwrap();
-        log.purge(applied, Box::new(|done| done.unwrap())).unwrap();
-        while self.writer.step().unwrap().is_some() {}
+        self.apply();
+        self.purge();
     }
 
     /// Plans and runs a job, and deletes its inputs.

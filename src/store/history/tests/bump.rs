@@ -6,9 +6,9 @@ use crate::index::MapEngine;
 /// Needs more than 32 bits.
 const BUMPED: u64 = 1 << 52;
 
-fn bump(store: &mut Fixture, revision: u64) -> Result<u64, Refusal> {
-    store.apply();
-    store.request(Request::ForceRevision(revision));
+fn bump(store: &mut HistoryStore, revision: u64) -> Result<u64, Refusal> {
+    store.node.apply();
+    store.node.request(Request::ForceRevision(revision));
     let (last, store) = (store.node.last(), &store.node.store);
     let entries = store.log().entries_without_values(last..u64::MAX, 1).unwrap();
     let mut results = store.apply(entries, &ApplyContext::default()).unwrap();
@@ -16,12 +16,12 @@ fn bump(store: &mut Fixture, revision: u64) -> Result<u64, Refusal> {
 }
 
 /// Appends writes that leave a history, but no keys.
-fn write_and_delete(store: &mut Fixture) {
+fn write_and_delete(store: &mut HistoryStore) {
     (0..50).for_each(|number| store.put("k", number));
-    store.append(Command::delete(b"k"));
+    store.node.command(Command::delete(b"k"));
 }
 
-fn count(store: &Fixture, revision: u64) -> Result<u64, Refusal> {
+fn count(store: &HistoryStore, revision: u64) -> Result<u64, Refusal> {
     let range = store.range(RangeRequest {
         key: "a".into(),
         range_end: "z".into(),
@@ -35,9 +35,9 @@ fn count(store: &Fixture, revision: u64) -> Result<u64, Refusal> {
 #[test]
 fn a_bump_compacts_all_earlier_revisions() {
     for history_bytes in [0, UNLIMITED] {
-        let mut store = Fixture::new(history_bytes);
+        let mut store = HistoryStore::new(history_bytes);
         store.put("k", 0);
-        store.apply();
+        store.node.apply();
         assert_eq!(count(&store, 0), Ok(1));
         write_and_delete(&mut store);
         assert_eq!(bump(&mut store, BUMPED), Ok(BUMPED));
@@ -48,7 +48,7 @@ fn a_bump_compacts_all_earlier_revisions() {
         }
         assert_eq!(count(&store, BUMPED), Ok(0));
         (1..=2).for_each(|number| store.put("k", number));
-        store.apply();
+        store.node.apply();
         store.gc(|_| {});
         assert_eq!((store.state().revision, count(&store, 0)), (BUMPED + 2, Ok(1)));
         if history_bytes > 0 {
@@ -62,10 +62,10 @@ fn a_bump_compacts_all_earlier_revisions() {
 
 #[test]
 fn no_bump_lowers_the_revision() {
-    let mut store = Fixture::new(UNLIMITED);
+    let mut store = HistoryStore::new(UNLIMITED);
     store.put("k", 0);
-    store.append(Command::delete(b"k"));
-    store.apply();
+    store.node.command(Command::delete(b"k"));
+    store.node.apply();
     assert_eq!((store.state().revision, count(&store, 2)), (3, Ok(1)));
     assert_eq!(bump(&mut store, 2), Ok(3));
     assert_eq!(count(&store, 2), Err(Refusal::Compacted(3)));
@@ -74,15 +74,16 @@ fn no_bump_lowers_the_revision() {
 #[test]
 fn a_replay_repeats_a_bump() {
     let engine = Arc::new(MapEngine::default());
-    let mut store = Fixture::on(engine.clone(), UNLIMITED);
+    let mut store = HistoryStore::on(engine.clone(), UNLIMITED);
     write_and_delete(&mut store);
     bump(&mut store, BUMPED).unwrap();
     write_and_delete(&mut store);
-    store.apply();
+    store.node.apply();
     let expected = store.state();
     for kept in 0..12 {
-        store.node = Node::open(Arc::new(store.fs.fork()), Arc::new(engine.after_crash(|_| kept))).unwrap();
-        store.apply();
+        store.node =
+            Fixture::open(Arc::new(store.fs.fork()), Arc::new(engine.after_crash(|_| kept))).unwrap();
+        store.node.apply();
         assert_exact_live_bytes(&store.node.store.super_version());
         assert_eq!(store.state(), expected);
     }

@@ -9,17 +9,18 @@ use crate::index::MapEngine;
 #[test]
 fn case_07_a_crash_keeps_or_drops_a_bucket_completely() {
     let engine = Arc::new(MapEngine::default());
-    let mut store = Fixture::on(engine.clone(), 10 << 10);
+    let mut store = HistoryStore::on(engine.clone(), 10 << 10);
     for number in 0..100 {
         store.put("k", number);
-        store.apply();
+        store.node.apply();
     }
     let expected = store.state().history;
     assert!(expected.compacted > 50, "{expected:?}");
     for kept in 0..=101 {
-        store.node = Node::open(Arc::new(store.fs.fork()), Arc::new(engine.after_crash(|_| kept))).unwrap();
+        store.node =
+            Fixture::open(Arc::new(store.fs.fork()), Arc::new(engine.after_crash(|_| kept))).unwrap();
         assert_exact_live_bytes(&store.node.store.super_version());
-        store.apply();
+        store.node.apply();
         store.gc(|_| {});
         assert_eq!(store.state().history, expected);
     }
@@ -27,28 +28,28 @@ fn case_07_a_crash_keeps_or_drops_a_bucket_completely() {
 
 #[test]
 fn case_08_gc_finds_an_entry_that_moves_to_the_history_during_the_job() {
-    let mut store = Fixture::new(UNLIMITED);
+    let mut store = HistoryStore::new(UNLIMITED);
     (0..200).for_each(|n| store.put(&format!("{n:03}"), n));
-    store.apply();
+    store.node.apply();
     store.put("000", 999);
-    assert_eq!(store.gc(Fixture::apply)[0].overtaken, 1);
+    assert_eq!(store.gc(|store| store.node.apply())[0].overtaken, 1);
     assert_eq!(store.get("000", 201), Some(value(0)));
 }
 
 #[test]
 fn case_09_gc_does_not_relocate_into_a_dropped_bucket() {
-    let mut store = Fixture::new(UNLIMITED);
+    let mut store = HistoryStore::new(UNLIMITED);
     (0..200).for_each(|n| store.put("k", n));
-    store.apply();
-    store.request(Request::Compact(201));
-    let job = store.gc(Fixture::apply)[0];
+    store.node.apply();
+    store.node.request(Request::Compact(201));
+    let job = store.gc(|store| store.node.apply())[0];
     assert!(job.records > 100 && job.overtaken == job.records, "{job:?}");
     assert_eq!(store.node.store.super_version().values().bytes(), 0);
 }
 
 #[test]
 fn case_10_a_long_scan_survives_the_drop_of_its_bucket() {
-    let mut store = Fixture::new(UNLIMITED);
+    let mut store = HistoryStore::new(UNLIMITED);
     for value in ["old", "new"] {
         let put = |n| {
             Op::RequestPut(PutRequest {
@@ -60,10 +61,10 @@ fn case_10_a_long_scan_survives_the_drop_of_its_bucket() {
         store.txn((0..12_000).map(put).collect());
     }
     store.put("last", 0);
-    store.apply();
-    store.request(Request::Compact(4));
+    store.node.apply();
+    store.node.request(Request::Compact(4));
     store.view(|files, view| {
-        store.apply();
+        store.node.apply();
         store.node.store.flush().unwrap();
         assert_eq!(store.state().history.bucket_of(3), None);
         let rows = scan(files, view, &ScanRange::all(), 2);
@@ -73,13 +74,13 @@ fn case_10_a_long_scan_survives_the_drop_of_its_bucket() {
 
 #[test]
 fn case_11_a_get_survives_the_drop_of_its_bucket_and_gc() {
-    let mut store = Fixture::new(UNLIMITED);
+    let mut store = HistoryStore::new(UNLIMITED);
     (0..200).for_each(|n| store.put("k", n));
-    store.apply();
+    store.node.apply();
     let files = store.node.store.super_version();
     let found = files.index().with_view(|view| {
-        store.request(Request::Compact(201));
-        store.apply();
+        store.node.request(Request::Compact(201));
+        store.node.apply();
         assert!(store.gc(|_| {})[0].finished);
         get(&files, view, b"k", 2)
     });
@@ -88,12 +89,12 @@ fn case_11_a_get_survives_the_drop_of_its_bucket_and_gc() {
 
 #[test]
 fn case_12_versions_within_one_batch_are_kept() {
-    let mut store = Fixture::new(UNLIMITED);
+    let mut store = HistoryStore::new(UNLIMITED);
     store.put("k", 2);
     store.put("k", 3);
-    store.append(Command::delete(b"k"));
+    store.node.command(Command::delete(b"k"));
     store.put("k", 5);
-    store.apply();
+    store.node.apply();
     let found = [1, 2, 3, 4, 5].map(|revision| store.get("k", revision));
     assert_eq!(
         found,
@@ -104,11 +105,11 @@ fn case_12_versions_within_one_batch_are_kept() {
 #[test]
 fn case_13_the_limit_holds_for_long_values_and_for_short_keys() {
     for value_bytes in [0, 3 << 10, 30 << 10] {
-        let mut store = Fixture::new(20 << 10);
+        let mut store = HistoryStore::new(20 << 10);
         for key in 0..=255 {
-            store.append(Command::put(&[key], &vec![0; value_bytes]));
-            store.append(Command::delete(&[key]));
-            store.apply();
+            store.node.command(Command::put(&[key], &vec![0; value_bytes]));
+            store.node.command(Command::delete(&[key]));
+            store.node.apply();
             assert!(store.state().history.bytes() <= 20 << 10);
         }
         assert_exact_live_bytes(&store.node.store.super_version());
@@ -127,13 +128,13 @@ fn case_13_the_limit_holds_for_long_values_and_for_short_keys() {
 #[test]
 fn case_14_times_ascend_although_the_clock_of_a_leader_is_slow() {
     const MINUTE: u64 = 60_000;
-    let mut store = Fixture::new(UNLIMITED);
+    let mut store = HistoryStore::new(UNLIMITED);
     // Each write has a new leader. The clock of the third one is slow.
     for minute in [5, 10, 2, 20] {
-        store.request(Request::ClockMs(minute * MINUTE));
+        store.node.request(Request::ClockMs(minute * MINUTE));
         store.put("k", minute);
     }
-    store.apply();
+    store.node.apply();
     store.view(|_, view| {
         let reader = HistoryReader::new(view);
         assert_eq!(
@@ -149,9 +150,9 @@ fn case_14_times_ascend_although_the_clock_of_a_leader_is_slow() {
 
 #[test]
 fn case_15_gc_copies_many_versions_of_one_key_to_one_segment() {
-    let mut store = Fixture::new(UNLIMITED);
+    let mut store = HistoryStore::new(UNLIMITED);
     (2..10_002).for_each(|revision| store.put("k", revision));
-    store.apply();
+    store.node.apply();
     store.gc(|_| {});
     let mut records = 0;
     for segment in store.node.store.super_version().values().segments() {
@@ -162,8 +163,8 @@ fn case_15_gc_copies_many_versions_of_one_key_to_one_segment() {
     for revision in (2..10_002).step_by(97) {
         assert_eq!(store.get("k", revision), Some(value(revision)));
     }
-    store.request(Request::Compact(10_001));
-    store.apply();
+    store.node.request(Request::Compact(10_001));
+    store.node.apply();
     assert!(store.gc(|_| {}).iter().all(|job| job.records == 0));
     assert_eq!(store.node.store.super_version().values().bytes(), 0);
 }
@@ -171,10 +172,10 @@ fn case_15_gc_copies_many_versions_of_one_key_to_one_segment() {
 #[test]
 fn case_16_versions_with_ignore_value_do_not_share_a_record() {
     let engine = Arc::new(MapEngine::default());
-    let mut store = Fixture::on(engine.clone(), UNLIMITED);
+    let mut store = HistoryStore::on(engine.clone(), UNLIMITED);
     store.put("k", 7);
     for _ in 0..100 {
-        store.apply();
+        store.node.apply();
         store.txn(vec![Op::RequestPut(PutRequest {
             key: "k".into(),
             ignore_value: true,
@@ -182,7 +183,7 @@ fn case_16_versions_with_ignore_value_do_not_share_a_record() {
         })]);
     }
     // Opening fails if a segment has more live bytes than bytes.
-    store.node = Node::open(Arc::new(store.fs.fork()), engine).unwrap();
+    store.node = Fixture::open(Arc::new(store.fs.fork()), engine).unwrap();
     assert_exact_live_bytes(&store.node.store.super_version());
     assert_eq!(store.get("k", 50), Some(value(7)));
 }

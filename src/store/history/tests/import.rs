@@ -10,9 +10,9 @@ use super::*;
 use crate::index::MapEngine;
 use crate::system::auth::Caller;
 
-fn run(store: &mut Fixture, command: Command) -> Result<u64, Refusal> {
-    store.apply();
-    store.append(command);
+fn run(store: &mut HistoryStore, command: Command) -> Result<u64, Refusal> {
+    store.node.apply();
+    store.node.command(command);
     let (last, store) = (store.node.last(), &store.node.store);
     let entries = store.log().entries_without_values(last..u64::MAX, 1).unwrap();
     let mut results = store.apply(entries, &ApplyContext::default()).unwrap();
@@ -62,7 +62,7 @@ fn finish(id: u64, keys: u64, leases: u64) -> Command {
 #[test]
 fn repeated_steps_take_effect_once_also_in_a_replay() {
     let engine = Arc::new(MapEngine::default());
-    let mut store = Fixture::on(engine.clone(), UNLIMITED);
+    let mut store = HistoryStore::on(engine.clone(), UNLIMITED);
     let steps = [
         step(1, Begin, |_| {}),
         leases(1, Copy, [1, 2]),
@@ -88,7 +88,7 @@ fn repeated_steps_take_effect_once_also_in_a_replay() {
         assert_eq!(run(&mut store, command), Err(refusal));
     }
     let finished = run(&mut store, finish(1, 2, 1)).unwrap();
-    store.append(Command::delete(b"k1"));
+    store.node.command(Command::delete(b"k1"));
     (1..=40).for_each(|number| store.put("k0", number));
     for command in steps.into_iter().chain([finish(1, 2, 1)]) {
         assert_eq!(run(&mut store, command), Ok(finished + 41));
@@ -96,8 +96,9 @@ fn repeated_steps_take_effect_once_also_in_a_replay() {
     let expected = store.state();
     assert_eq!(expected.keys, 1);
     for kept in 0..25 {
-        store.node = Node::open(Arc::new(store.fs.fork()), Arc::new(engine.after_crash(|_| kept))).unwrap();
-        store.apply();
+        store.node =
+            Fixture::open(Arc::new(store.fs.fork()), Arc::new(engine.after_crash(|_| kept))).unwrap();
+        store.node.apply();
         assert_exact_live_bytes(&store.node.store.super_version());
         assert_eq!(store.state(), expected);
         assert!(!store.node.store.is_importing());
@@ -109,11 +110,11 @@ fn repeated_steps_take_effect_once_also_in_a_replay() {
 
 #[test]
 fn a_new_import_discards_only_an_unfinished_one() {
-    let mut store = Fixture::new(UNLIMITED);
-    store.append(step(1, Begin, |_| {}));
+    let mut store = HistoryStore::new(UNLIMITED);
+    store.node.command(step(1, Begin, |_| {}));
     for ids in [-6000..0, 1..6000] {
-        store.append(leases(1, Copy, ids.clone()));
-        store.append(keys(1, ids));
+        store.node.command(leases(1, Copy, ids.clone()));
+        store.node.command(keys(1, ids));
     }
     // The third import replaces the second one while it discards.
     for id in [2, 3] {
@@ -123,7 +124,7 @@ fn a_new_import_discards_only_an_unfinished_one() {
             assert_eq!(run(&mut store, keys(id, [0])), Err(Refusal::ImportReplaced));
         }
     }
-    store.append(step(3, Begin, |_| {}));
+    store.node.command(step(3, Begin, |_| {}));
     run(&mut store, finish(3, 0, 0)).unwrap();
     assert_exact_live_bytes(&store.node.store.super_version());
     store
@@ -131,8 +132,10 @@ fn a_new_import_discards_only_an_unfinished_one() {
 
     store.put("k", 0);
     assert_eq!(run(&mut store, step(4, Begin, |_| {})), Err(Refusal::NotEmpty));
-    store.append(Command::delete(b"k"));
-    store.request(Request::LeaseGrant(LeaseGrant { id: -1, ttl: 5 }));
+    store.node.command(Command::delete(b"k"));
+    store
+        .node
+        .request(Request::LeaseGrant(LeaseGrant { id: -1, ttl: 5 }));
     assert_eq!(run(&mut store, step(4, Begin, |_| {})), Err(Refusal::NotEmpty));
 }
 
@@ -150,9 +153,9 @@ fn a_full_lease_accepts_only_repeated_keys() {
         };
         step(1, Copy, |request| request.keys.extend(numbers.map(pair)))
     };
-    let mut store = Fixture::new(0);
-    store.append(step(1, Begin, |_| {}));
-    store.append(leases(1, Copy, [1]));
+    let mut store = HistoryStore::new(0);
+    store.node.command(step(1, Begin, |_| {}));
+    store.node.command(leases(1, Copy, [1]));
     // The last step completes 128 MiB of keys.
     let last = (16 << 10) - 64;
     for start in (0..last).step_by(64) {
@@ -180,12 +183,12 @@ fn imported_permissions_are_sorted_and_merged() {
         allow(Type::Write, "d"),
         allow(Type::Read, "a"),
     ];
-    let (mut store, name) = (Fixture::new(0), "role".to_owned());
-    store.append(step(1, Begin, |_| {}));
-    store.append(step(1, Finish, |request| {
+    let (mut store, name) = (HistoryStore::new(0), "role".to_owned());
+    store.node.command(step(1, Begin, |_| {}));
+    store.node.command(step(1, Finish, |request| {
         request.roles.push(ImportRole { name, permissions })
     }));
-    store.apply();
+    store.node.apply();
     let stored = store.node.store.auth().state().roles["role"].permissions.clone();
     assert_eq!(stored, [allow(Type::Read, "c"), allow(Type::Readwrite, "d")]);
 }

@@ -3,16 +3,18 @@
 use super::*;
 
 /// Returns a store with 600 versions of 4 KiB, of which `batch` share a write of the index.
-fn overwritten(batch: u64) -> Fixture {
-    let mut store = Fixture::new(UNLIMITED);
+fn overwritten(batch: u64) -> HistoryStore {
+    let mut store = HistoryStore::new(UNLIMITED);
     for revision in 2..=601 {
-        store.append(Command::put(b"k", &value(revision).repeat(20)));
+        store
+            .node
+            .command(Command::put(b"k", &value(revision).repeat(20)));
         if revision % batch == 0 {
-            store.apply();
+            store.node.apply();
         }
     }
-    store.request(Request::Compact(590));
-    store.apply();
+    store.node.request(Request::Compact(590));
+    store.node.apply();
     store
 }
 
@@ -22,8 +24,8 @@ fn replicas_with_different_blocks_trim_the_same_changes() {
     for _ in 0..13 {
         for store in &mut stores {
             assert_ne!(store.state().history.trim_from, 0);
-            store.request(Request::TrimHistory(50));
-            store.apply();
+            store.node.request(Request::TrimHistory(50));
+            store.node.apply();
             assert_exact_live_bytes(&store.node.store.super_version());
         }
         assert_eq!(stores[0].state().history, stores[1].state().history);
@@ -41,12 +43,12 @@ fn replicas_with_different_blocks_trim_the_same_changes() {
 #[test]
 fn gc_does_not_relocate_a_value_that_was_trimmed_during_the_job() {
     let mut store = overwritten(13);
-    store.request(Request::TrimHistory(1000));
+    store.node.request(Request::TrimHistory(1000));
     let copies = std::cell::Cell::new(0);
     // The first copy may be the current value, before the job reads the history.
     let jobs = store.gc(|store| {
         if copies.replace(copies.get() + 1) == 2 {
-            store.apply();
+            store.node.apply();
         }
     });
     assert!(jobs[0].finished && jobs[0].overtaken > 0, "{jobs:?}");
@@ -57,7 +59,7 @@ fn gc_does_not_relocate_a_value_that_was_trimmed_during_the_job() {
 
 #[test]
 fn a_large_revision_is_trimmed_in_steps() {
-    let mut store = Fixture::new(UNLIMITED);
+    let mut store = HistoryStore::new(UNLIMITED);
     for _ in 0..2 {
         let put = |n| {
             Op::RequestPut(PutRequest {
@@ -69,12 +71,12 @@ fn a_large_revision_is_trimmed_in_steps() {
         store.txn((0..300).map(put).collect());
     }
     store.put("last", 0);
-    store.request(Request::Compact(3));
-    store.apply();
+    store.node.request(Request::Compact(3));
+    store.node.apply();
     for _ in 0..6 {
         assert_ne!(store.state().history.trim_from, 0);
-        store.request(Request::TrimHistory(100));
-        store.apply();
+        store.node.request(Request::TrimHistory(100));
+        store.node.apply();
         assert_exact_live_bytes(&store.node.store.super_version());
     }
     assert_eq!(store.state().history.trim_from, 0);
@@ -97,7 +99,7 @@ fn many_puts() -> Vec<Op> {
 #[test]
 fn a_current_revision_with_many_changes_is_trimmed_in_steps() {
     for (bytes_max, first, steps) in [(UNLIMITED, 2, 6), (8 << 20, 4, 3)] {
-        let mut store = Fixture::new(bytes_max);
+        let mut store = HistoryStore::new(bytes_max);
         store.txn(many_puts());
         store.txn(many_puts());
         store.txn(vec![Op::RequestDeleteRange(DeleteRangeRequest {
@@ -105,16 +107,16 @@ fn a_current_revision_with_many_changes_is_trimmed_in_steps() {
             range_end: "9".into(),
             prev_kv: false,
         })]);
-        store.apply();
+        store.node.apply();
         let bucket = *store.state().history.buckets.last().unwrap();
         assert_eq!(bucket.first, first);
-        store.request(Request::Compact(4));
-        store.apply();
+        store.node.request(Request::Compact(4));
+        store.node.apply();
         assert_eq!(store.state().history.buckets, [bucket]);
         for _ in 0..steps {
             assert_ne!(store.state().history.trim_from, 0);
-            store.request(Request::TrimHistory(1000));
-            store.apply();
+            store.node.request(Request::TrimHistory(1000));
+            store.node.apply();
             assert_exact_live_bytes(&store.node.store.super_version());
         }
         assert_eq!(store.state().history.trim_from, 0);
@@ -127,15 +129,15 @@ fn a_current_revision_with_many_changes_is_trimmed_in_steps() {
 /// Regression: one log entry rewrote up to a million changes, and all other writes waited.
 #[test]
 fn a_lower_limit_drops_a_current_revision_with_many_changes() {
-    let mut store = Fixture::new(UNLIMITED);
+    let mut store = HistoryStore::new(UNLIMITED);
     for _ in 0..2 {
         store.txn(many_puts());
     }
-    store.request(Request::SetHistoryLimit(SetHistoryLimit {
+    store.node.request(Request::SetHistoryLimit(SetHistoryLimit {
         bytes_max: 1 << 20,
         clock_ms: 1000,
     }));
-    store.apply();
+    store.node.apply();
     assert_exact_live_bytes(&store.node.store.super_version());
     assert_eq!(
         (store.state().compacted(), store.state().oldest_changes()),

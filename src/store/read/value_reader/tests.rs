@@ -17,7 +17,8 @@ use rand::{RngExt, SeedableRng};
 
 use crate::gc::rewrite;
 use crate::index::{MapEngine, ScanItem, ScanRange};
-use crate::tests::store::{Node, Rows, options};
+use crate::tests::fixture::{Fixture, options};
+use crate::tests::model::Rows;
 use crate::*;
 
 /// Counts operations on files.
@@ -155,7 +156,7 @@ impl File for CountingFile {
 struct Setup {
     fs: CrashFs,
     counts: Arc<Counts>,
-    node: Node,
+    node: Fixture,
 }
 
 fn setup() -> Setup {
@@ -169,7 +170,7 @@ fn setup_with(options: StoreOptions) -> Setup {
         counts: Arc::clone(&counts),
     };
     let engine = Arc::new(MapEngine::default()) as Arc<dyn Engine>;
-    let node = Node::open_with(Arc::new(counting), engine, options).unwrap();
+    let node = Fixture::open_with(Arc::new(counting), engine, options).unwrap();
     Setup { fs, counts, node }
 }
 
@@ -191,7 +192,7 @@ fn scattered(rows: u64, len: usize) -> Setup {
 }
 
 /// Pushes the first `rows` keys, calls `pushed` after each, and submits them.
-fn push_first(node: &Node, rows: usize, mut pushed: impl FnMut(&mut ValueReader)) -> ValueReader {
+fn push_first(node: &Fixture, rows: usize, mut pushed: impl FnMut(&mut ValueReader)) -> ValueReader {
     let super_version = node.store.super_version();
     let mut reader = ValueReader::new(Arc::clone(&super_version));
     let mut left = rows;
@@ -221,7 +222,7 @@ fn pop_available(reader: &mut ValueReader) -> usize {
 }
 
 /// Rewrites all sealed segments, so that their records are in key order.
-fn run_gc(node: &Node, level: u8) {
+fn run_gc(node: &Fixture, level: u8) {
     let logs = node.store.log().segments().into_iter();
     let values = node.store.super_version().values().segments();
     let inputs = logs
@@ -245,7 +246,7 @@ fn run_gc(node: &Node, level: u8) {
 }
 
 /// Returns all rows in the order of a scan. Calls `submit` after each `submit_after` rows.
-fn read_all(node: &Node, reverse: bool, submit_after: Option<usize>) -> Vec<(Vec<u8>, Vec<u8>, u64)> {
+fn read_all(node: &Fixture, reverse: bool, submit_after: Option<usize>) -> Vec<(Vec<u8>, Vec<u8>, u64)> {
     let super_version = node.store.super_version();
     let mut reader = ValueReader::new(Arc::clone(&super_version));
     let (mut pushed, mut rows) = (Vec::new(), Vec::new());
@@ -284,7 +285,7 @@ fn read_all(node: &Node, reverse: bool, submit_after: Option<usize>) -> Vec<(Vec
     rows
 }
 
-fn assert_reads(node: &Node, expected: &Rows) {
+fn assert_reads(node: &Fixture, expected: &Rows) {
     for reverse in [false, true] {
         for submit_after in [None, Some(1), Some(3)] {
             let mut rows = read_all(node, reverse, submit_after);
@@ -321,7 +322,7 @@ fn values_are_read_in_any_order_on_disk() {
                 }
             }
             node.apply();
-            let expected = node.history.last_key_value().unwrap().1.clone();
+            let expected = node.expected();
             for cold in [false, true] {
                 counts.reset(cold);
                 assert_reads(&node, &expected);
@@ -340,7 +341,7 @@ fn values_larger_than_a_batch_are_read_one_at_a_time() {
         node.put(&key(number as u64), &vec![number as u8; len]);
     }
     node.apply();
-    let expected = node.history.last_key_value().unwrap().1.clone();
+    let expected = node.expected();
     for cold in [false, true] {
         counts.reset(cold);
         assert_reads(&node, &expected);
@@ -393,7 +394,7 @@ fn only_long_scans_of_sorted_values_use_the_readahead_of_the_kernel() {
             node.append(index, Payload::Command(command.seal(index)));
         }
         node.apply();
-        let sequential_reads = |node: &Node, rows| {
+        let sequential_reads = |node: &Fixture, rows| {
             counts.reset(true);
             assert_eq!(pop_available(&mut push_first(node, rows, |_| ())), rows);
             Counts::get(&counts.sequential_reads)

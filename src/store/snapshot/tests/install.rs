@@ -13,15 +13,15 @@ use nezha_vlog::{Command, Payload};
 
 use crate::index::{AppliedState, MapEngine, ScanRange};
 use crate::snapshot::format::{FrameWriter, Item, Row};
-use crate::tests::store::{Node, RocksBelow};
+use crate::tests::fixture::{Fixture, RocksBelow};
 use crate::*;
 
-fn empty() -> Node {
-    Node::open(Arc::new(CrashFs::new()), Arc::new(MapEngine::default())).unwrap()
+fn empty() -> Fixture {
+    Fixture::open(Arc::new(CrashFs::new()), Arc::new(MapEngine::default())).unwrap()
 }
 
 /// Adds a membership, history, a lease with a key, an inline value, an old value and an alarm.
-fn filled(mut node: Node) -> Node {
+fn filled(mut node: Fixture) -> Fixture {
     let limit = SetHistoryLimit {
         bytes_max: 1 << 20,
         clock_ms: 5,
@@ -97,7 +97,7 @@ fn hash(store: &Store) -> [u8; 32] {
 fn an_import_from_a_file_has_the_state_of_the_export() {
     let dir = tempfile::tempdir().unwrap();
     let rocks = |name| {
-        Node::open(
+        Fixture::open(
             Arc::new(CrashFs::new()),
             Arc::new(RocksBelow(dir.path().join(name))),
         )

@@ -9,16 +9,22 @@ use bytes::Bytes;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use super::model::Model;
-use super::{Events, row};
+use super::Events;
+use super::sequence::Sequence;
 use crate::history::HistoryReader;
 use crate::index::{IndexEntry, ScanRange};
+use crate::tests::model::ModelRow;
 use crate::{HashOptions, Store, export};
 
 /// Reads the oldest revision and a random one with scans and gets. Returns the hash of keys and history.
-pub(super) fn check_past(store: &Store, model: &Model, rng: &mut StdRng, events: &mut Events) -> [u8; 32] {
+pub(super) fn check_past(
+    store: &Store,
+    sequence: &Sequence,
+    rng: &mut StdRng,
+    events: &mut Events,
+) -> [u8; 32] {
     let super_version = store.super_version();
-    let read = |key: &[u8], entry: IndexEntry| row(entry.clone(), super_version.read(&entry, key).unwrap());
+    let read = |key: &[u8], entry: IndexEntry| ModelRow::of(&entry, super_version.read(&entry, key).unwrap());
     let checked = super_version.index().with_view(|view| {
         let (oldest, current) = (view.state().compacted().max(1), view.state().revision);
         let mut reader = HistoryReader::new(view);
@@ -29,7 +35,7 @@ pub(super) fn check_past(store: &Store, model: &Model, rng: &mut StdRng, events:
                 ControlFlow::Continue(())
             });
             scanned.unwrap();
-            assert_eq!(&found, model.rows_at(revision), "revision {revision}");
+            assert_eq!(&found, sequence.rows_at(revision), "revision {revision}");
             let key = Bytes::from(format!("key-{:02}", rng.random_range(0..8)));
             assert_eq!(
                 reader

@@ -5,18 +5,18 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nezha_gc::plan::{GcJob, GcReason, Limits, plan};
+use nezha_vlog::LogId;
 use nezha_vlog::fs::CrashFs;
-use nezha_vlog::{LogId, Writer};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::Events;
-use super::model::{Model, max_node_id};
 use super::past::receive;
+use super::sequence::{Sequence, max_node_id};
 use crate::gc::rewrite;
-use crate::index::{Engine, IndexEntry, MapEngine, ScanRange};
-use crate::tests::store::open_store;
+use crate::index::{IndexEntry, MapEngine, ScanRange};
+use crate::tests::fixture::Fixture;
 use crate::{ApplyContext, Store, StoreError, StoreOptions, SuperVersion};
 
 /// Maximum number of file operations before a crash within a job or an install.
@@ -76,12 +76,11 @@ struct Pinned {
 /// A node without Raft that follows the sequence.
 pub(super) struct Replica<'a> {
     pub profile: Profile,
-    model: &'a Model,
+    sequence: &'a Sequence,
     pub rng: StdRng,
     fs: CrashFs,
     engine: Arc<MapEngine>,
-    store: Arc<Store>,
-    writer: Writer,
+    node: Fixture,
     /// Last index of the sequence in its log.
     written: u64,
     /// Last synced index.
@@ -93,17 +92,16 @@ pub(super) struct Replica<'a> {
 }
 
 impl<'a> Replica<'a> {
-    pub fn new(profile: Profile, model: &'a Model, seed: u64) -> Replica<'a> {
+    pub fn new(profile: Profile, sequence: &'a Sequence, seed: u64) -> Replica<'a> {
         let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
-        let (store, writer) = open(&fs, &engine, &profile).unwrap();
+        let node = open(&fs, &engine, &profile).unwrap();
         Replica {
             profile,
-            model,
+            sequence,
             rng: StdRng::seed_from_u64(seed),
             fs,
             engine,
-            store,
-            writer,
+            node,
             written: 0,
             durable: 0,
             has_uncommitted: false,
@@ -113,16 +111,16 @@ impl<'a> Replica<'a> {
     }
 
     pub fn store(&self) -> &Arc<Store> {
-        &self.store
+        &self.node.store
     }
 
     pub fn applied(&self) -> u64 {
-        self.store.index().state().applied.map_or(0, |id| id.index)
+        self.node.store.index().state().applied.map_or(0, |id| id.index)
     }
 
     /// Returns the name for messages.
     pub fn name(&self) -> String {
-        format!("seed {}, replica {}", self.model.seed, self.profile.name)
+        format!("seed {}, replica {}", self.sequence.seed, self.profile.name)
     }
 
     fn chance(&mut self, percent: u32) -> bool {
@@ -138,7 +136,7 @@ impl<'a> Replica<'a> {
             0..7 => self.append(goal),
             7..10 => self.sync(),
             10..15 => self.apply(),
-            15 => drop(self.store.flush().unwrap()),
+            15 => drop(self.node.store.flush().unwrap()),
             16 => self.purge(),
             17 => self.pin(),
             18 => self.read_pinned(),
@@ -164,19 +162,23 @@ impl<'a> Replica<'a> {
         if self.has_uncommitted {
             self.truncate();
         } else if self.rng.random_range(0..2) == 0 {
-            let uncommitted = self.model.uncommitted(self.written, &mut self.rng);
+            let uncommitted = self.sequence.uncommitted(self.written, &mut self.rng);
             if !uncommitted.is_empty() {
-                self.store.log().append(uncommitted, Box::new(|_| {})).unwrap();
+                self.node
+                    .store
+                    .log()
+                    .append(uncommitted, Box::new(|_| {}))
+                    .unwrap();
                 self.has_uncommitted = true;
                 return;
             }
         }
         let last = goal.min(self.written + self.rng.random_range(1..6));
         let entries: Vec<_> = (self.written + 1..=last)
-            .map(|index| self.model.entry(index).clone())
+            .map(|index| self.sequence.entry(index).clone())
             .collect();
         if !entries.is_empty() {
-            self.store.log().append(entries, Box::new(|_| {})).unwrap();
+            self.node.store.log().append(entries, Box::new(|_| {})).unwrap();
             self.written = last;
         }
     }
@@ -184,7 +186,8 @@ impl<'a> Replica<'a> {
     /// Truncates uncommitted entries.
     fn truncate(&mut self) {
         self.events.count("suffix truncated");
-        self.store
+        self.node
+            .store
             .log()
             .truncate_after(Some(self.written), Box::new(|_| {}))
             .unwrap();
@@ -196,7 +199,7 @@ impl<'a> Replica<'a> {
     }
 
     fn try_sync(&mut self) -> Result<(), nezha_vlog::Error> {
-        while self.writer.step()?.is_some() {}
+        while self.node.writer.step()?.is_some() {}
         self.durable = self.written;
         Ok(())
     }
@@ -212,17 +215,18 @@ impl<'a> Replica<'a> {
 
     fn apply_range(&mut self, from: u64, to: u64) -> Result<(), StoreError> {
         let metas = self
+            .node
             .store
             .log()
             .entries_without_values(from..to + 1, self.profile.inline_value_max)
-            .map_err(|e| StoreError::log(&self.store.data().log_dir(), e))?;
+            .map_err(|e| StoreError::log(&self.node.store.data().log_dir(), e))?;
         let context = ApplyContext {
             max_node_id: &max_node_id,
             ..ApplyContext::default()
         };
-        let results = self.store.apply(metas, &context)?;
+        let results = self.node.store.apply(metas, &context)?;
         for (index, result) in (from..=to).zip(&results) {
-            if let Some(expected) = self.model.result(index) {
+            if let Some(expected) = self.sequence.result(index) {
                 assert_eq!(
                     expected,
                     result.as_ref().unwrap().into(),
@@ -236,7 +240,7 @@ impl<'a> Replica<'a> {
 
     /// Purges the log up to a random flushed index (I4).
     fn purge(&mut self) {
-        let flushed = self.store.flush().unwrap().map_or(0, |id| id.index);
+        let flushed = self.node.store.flush().unwrap().map_or(0, |id| id.index);
         let purged = self.purged();
         if flushed > purged {
             let upto = self.rng.random_range(purged + 1..=flushed);
@@ -246,18 +250,18 @@ impl<'a> Replica<'a> {
     }
 
     fn purge_to(&mut self, upto: u64) {
-        let at = self.model.log_id(upto);
-        self.store.log().purge(at, Box::new(|_| {})).unwrap();
+        let at = self.sequence.log_id(upto);
+        self.node.store.log().purge(at, Box::new(|_| {})).unwrap();
         self.sync();
     }
 
     fn purged(&self) -> u64 {
-        self.store.log().purged().map_or(0, |id| id.index)
+        self.node.store.log().purged().map_or(0, |id| id.index)
     }
 
     fn pin(&mut self) {
         if self.pinned.len() < 2 {
-            let super_version = self.store.super_version();
+            let super_version = self.node.store.super_version();
             let mut entries = Vec::new();
             super::visit(&super_version, &ScanRange::all(), &mut |key, entry| {
                 entries.push((key, entry))
@@ -273,10 +277,11 @@ impl<'a> Replica<'a> {
     /// Reads all values of a pinned SuperVersion, and unpins it.
     fn read_pinned(&mut self) {
         let Some(pinned) = self.pinned.pop() else { return };
-        if !Arc::ptr_eq(&pinned.super_version, &self.store.super_version()) && !pinned.entries.is_empty() {
+        if !Arc::ptr_eq(&pinned.super_version, &self.node.store.super_version()) && !pinned.entries.is_empty()
+        {
             self.events.count("replaced SuperVersion read");
         }
-        let rows = &self.model.state(pinned.applied).rows;
+        let rows = &self.sequence.state(pinned.applied).rows;
         for (key, entry) in &pinned.entries {
             let value = pinned.super_version.read(entry, key).unwrap();
             assert_eq!(
@@ -290,7 +295,7 @@ impl<'a> Replica<'a> {
     }
 
     fn delete_obsolete_files(&mut self) {
-        let deleted = self.store.delete_obsolete_files().unwrap();
+        let deleted = self.node.store.delete_obsolete_files().unwrap();
         self.events.add("file deleted", deleted.files);
     }
 
@@ -310,8 +315,8 @@ impl<'a> Replica<'a> {
     }
 
     fn run_job(&mut self) -> Result<(), StoreError> {
-        let flushed = self.store.flush()?.map_or(0, |id| id.index);
-        let found = self.store.segment_stats(flushed)?;
+        let flushed = self.node.store.flush()?.map_or(0, |id| id.index);
+        let found = self.node.store.segment_stats(flushed)?;
         let job = match self.profile.gc {
             Gc::Planned => plan(&found.segments, found.usage, &self.limits()),
             _ => {
@@ -324,7 +329,7 @@ impl<'a> Replica<'a> {
         let Some(job) = job.filter(|job| !job.inputs.is_empty()) else {
             return Ok(());
         };
-        let segments = self.store.log().segments();
+        let segments = self.node.store.log().segments();
         let last = segments
             .iter()
             .filter(|segment| job.inputs.contains(&segment.id))
@@ -334,10 +339,10 @@ impl<'a> Replica<'a> {
         if let Some(last) = last.filter(|last| *last > self.purged() && *last <= flushed)
             && self.rng.random_range(0..4) != 0
         {
-            let (at, log) = (self.model.log_id(last), self.store.log());
-            let log_error = |e| StoreError::log(&self.store.data().log_dir(), e);
+            let (at, log) = (self.sequence.log_id(last), self.node.store.log());
+            let log_error = |e| StoreError::log(&self.node.store.data().log_dir(), e);
             log.purge(at, Box::new(|_| {})).map_err(log_error)?;
-            while self.writer.step().map_err(log_error)?.is_some() {}
+            while self.node.writer.step().map_err(log_error)?.is_some() {}
             self.durable = self.written;
         }
         self.events.count(match job.reason {
@@ -350,7 +355,7 @@ impl<'a> Replica<'a> {
             GcReason::Repair => "job: repair",
             GcReason::Full => unreachable!("only `plan_full` returns it"),
         });
-        let store = Arc::clone(&self.store);
+        let store = Arc::clone(&self.node.store);
         let done = rewrite(&store, &job, found.store, &mut |_| self.on_step())?;
         self.events.add("record relocated", done.records - done.overtaken);
         self.events.add("record overtaken", done.overtaken);
@@ -403,7 +408,7 @@ impl<'a> Replica<'a> {
     }
 
     fn random_job(&mut self, inputs: Vec<nezha_vlog::SegmentId>) -> GcJob {
-        let keys: Vec<&Bytes> = self.model.state(self.durable).rows.keys().collect();
+        let keys: Vec<&Bytes> = self.sequence.state(self.durable).rows.keys().collect();
         let count = self.rng.random_range(0..4).min(keys.len());
         let mut split_keys: Vec<Bytes> = keys
             .sample(&mut self.rng, count)
@@ -431,11 +436,11 @@ impl<'a> Replica<'a> {
             _ => self.fs.crash(self.rng.random()),
         };
         self.engine.crash();
-        (self.store, self.writer) = open(&self.fs, &self.engine, &self.profile)
+        self.node = open(&self.fs, &self.engine, &self.profile)
             .unwrap_or_else(|error| panic!("{} does not open: {error}", self.name()));
-        let log = self.store.log();
+        let log = self.node.store.log();
         let ids = log.log_ids(self.purged() + 1..u64::MAX);
-        let known = |id: &&LogId| id.index <= self.model.len() && self.model.log_id(id.index) == **id;
+        let known = |id: &&LogId| id.index <= self.sequence.len() && self.sequence.log_id(id.index) == **id;
         let agreeing = ids.iter().take_while(known).count();
         self.has_uncommitted = ids.len() > agreeing;
         self.written = self.purged() + agreeing as u64;
@@ -466,7 +471,7 @@ impl<'a> Replica<'a> {
         if crashes {
             self.fs.halt_after(self.rng.random_range(0..CRASH_AFTER_MAX));
         }
-        let result = receive(&self.store, source);
+        let result = receive(&self.node.store, source);
         if crashes && !self.fs.clear_fault() {
             self.events.count("crash within an install");
             self.crash();
@@ -490,26 +495,29 @@ impl<'a> Replica<'a> {
             self.read_pinned();
         }
         self.sync();
-        let applied = self.store.flush().unwrap().unwrap();
+        let applied = self.node.store.flush().unwrap().unwrap();
         if applied.index > self.purged() {
             self.purge_to(applied.index);
         }
         self.delete_obsolete_files();
-        let found = self.store.segment_stats(applied.index).unwrap();
+        let found = self.node.store.segment_stats(applied.index).unwrap();
         let inputs = found.segments.iter().map(|stat| stat.id).collect();
         let job = self.random_job(inputs);
-        let done = rewrite(&self.store, &job, found.store, &mut |_| ControlFlow::Continue(())).unwrap();
+        let done = rewrite(&self.node.store, &job, found.store, &mut |_| {
+            ControlFlow::Continue(())
+        })
+        .unwrap();
         assert!(done.finished && done.overtaken == 0, "{}: {done:?}", self.name());
         assert_eq!(
-            self.store.delete_obsolete_files().unwrap().pinned,
+            self.node.store.delete_obsolete_files().unwrap().pinned,
             0,
             "{}",
             self.name()
         );
-        let left = self.store.segment_stats(applied.index).unwrap().segments;
+        let left = self.node.store.segment_stats(applied.index).unwrap().segments;
         let dead: Vec<_> = left.iter().filter(|stat| stat.live_bytes == 0).collect();
         assert!(dead.is_empty(), "{}: {dead:?} not deleted", self.name());
-        assert_eq!(self.store.log().segments().len(), 1, "{}", self.name());
+        assert_eq!(self.node.store.log().segments().len(), 1, "{}", self.name());
     }
 
     /// Returns random bounds of a key range.
@@ -526,12 +534,6 @@ impl<'a> Replica<'a> {
     }
 }
 
-fn open(
-    fs: &CrashFs,
-    engine: &Arc<MapEngine>,
-    profile: &Profile,
-) -> Result<(Arc<Store>, Writer), StoreError> {
-    let engine = Arc::clone(engine) as Arc<dyn Engine>;
-    let (store, writer) = open_store(Arc::new(fs.clone()), engine, profile.options())?;
-    Ok((Arc::new(store), writer))
+fn open(fs: &CrashFs, engine: &Arc<MapEngine>, profile: &Profile) -> Result<Fixture, StoreError> {
+    Fixture::open_with(Arc::new(fs.clone()), engine.clone(), profile.options())
 }

@@ -6,9 +6,9 @@
 //! runs gc, and writes to it. The tables below list the expected kinds of steps. A test fails if it does not
 //! reach one of them, or if it reaches another one.
 
-mod model;
 mod ports;
 mod recorder;
+mod subject;
 
 use std::ops::ControlFlow;
 
@@ -18,11 +18,10 @@ use nezha_vlog::encode_record;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use self::model::{Installed, Subject, add, write};
 use self::recorder::{Action, Counts, Phase, Step, Target};
+use self::subject::{Installed, Subject, add, write};
 use super::corruption::flip;
-use super::store::Node;
-use crate::gc::tests::{inputs, job, purge};
+use crate::gc::tests::{inputs, job};
 use crate::gc::{GcStep, rewrite};
 use crate::index::{AppliedState, ScanItem, ScanRange};
 use crate::snapshot::stager::SnapshotStager;
@@ -187,8 +186,7 @@ const REPAIR_STEPS: &[Expected] = &[
 /// Runs `job` while clients write. Returns the number of copied records that they overwrote.
 fn run_gc_while_writing(subject: &mut Subject, job: &GcJob, rng: &mut StdRng) -> u64 {
     let Subject { node, model, .. } = subject;
-    let Node { store, writer, .. } = node;
-    let store = &*store;
+    let store = &*node.store.clone();
     let (mut records, segments) = (0, store.log().segments().len());
     let mut on_step = |step| {
         if matches!(step, GcStep::Search(_)) {
@@ -196,11 +194,11 @@ fn run_gc_while_writing(subject: &mut Subject, job: &GcJob, rng: &mut StdRng) ->
         }
         records += 1;
         if records % 3 == 0 {
-            write(store, writer, model, rng);
+            write(node, model, rng);
         }
         // Once, write until the log starts a new segment.
         while records == 3 && store.log().segments().len() == segments {
-            write(store, writer, model, rng);
+            write(node, model, rng);
         }
         ControlFlow::Continue(())
     };
@@ -216,7 +214,7 @@ fn run_jobs(seed: u64) -> (Counts, u64) {
     let mut subject = Subject::new(seed);
     subject.fill(4, &mut rng);
     subject.recorder.enter(Phase::Purge);
-    purge(&mut subject.node);
+    subject.node.purge();
     let mut overtaken = 0;
     for (rewrite, delete, level) in [
         (Phase::RewriteLog, Phase::DeleteLog, 1),
@@ -231,7 +229,7 @@ fn run_jobs(seed: u64) -> (Counts, u64) {
         subject.recorder.enter(None);
         assert_eq!(subject.node.rows(), subject.model().rows());
         subject.fill(4, &mut rng);
-        purge(&mut subject.node);
+        subject.node.purge();
     }
     (subject.counts(), overtaken)
 }
@@ -298,14 +296,14 @@ fn send(sender: &Subject, receiver: &Subject) -> SnapshotStager {
 fn receiver(seed: u64, rng: &mut StdRng) -> Subject {
     let mut receiver = Subject::new(seed);
     receiver.fill(3, rng);
-    purge(&mut receiver.node);
+    receiver.node.purge();
     let job = job(inputs(&receiver.node), 1);
     run_gc_while_writing(&mut receiver, &job, rng);
     receiver.node.store.delete_obsolete_files().unwrap();
     receiver
 }
 
-fn install(store: &Store, staged: StagedSnapshot, model: &parking_lot::Mutex<model::Model>) {
+fn install(store: &Store, staged: StagedSnapshot, model: &parking_lot::Mutex<subject::Promised>) {
     let set = |installed| model.lock().installed = installed;
     set(Installed::Maybe);
     store.install(&staged).unwrap();
@@ -344,7 +342,7 @@ fn crash_at_any_step_of_a_snapshot_transfer() {
             sender.fill(4, &mut rng);
             sender.write(&mut rng);
         }
-        purge(&mut sender.node);
+        sender.node.purge();
         let at = sender.node.store.log().last_log_id().unwrap();
         receiver.model().new.insert(at.index, sender.model().rows());
         let staging = send(&sender, &receiver);
@@ -372,7 +370,7 @@ fn crash_at_any_step_of_a_job_that_an_install_stops() {
         let _guard = PrintSeedOnPanic(seed);
         let mut rng = StdRng::seed_from_u64(seed);
         let mut receiver = receiver(seed, &mut rng);
-        purge(&mut receiver.node);
+        receiver.node.purge();
         let rows = snapshot(seed, 20);
         let mut staged = Some(stage(&receiver.node.store, &rows).unwrap());
         let at = meta().applied.unwrap();

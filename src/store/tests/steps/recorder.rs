@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::index::MapEngine;
-use crate::tests::store::root;
+use crate::tests::fixture::root;
 
 /// Number of simulated crashes at each point: one killed process, whose unsynced writes survive, and two
 /// power cuts.

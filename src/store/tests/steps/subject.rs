@@ -5,20 +5,20 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use nezha_vlog::encode_record;
 use nezha_vlog::format::segment_path;
 use nezha_vlog::fs::{CrashFs, Fs};
-use nezha_vlog::{Command, Entry, Payload, encode_record};
 use parking_lot::{Mutex, MutexGuard};
-use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::ports::{StepEngine, StepFs};
 use super::recorder::{Counts, Crash, Phase, Recorder};
-use crate::gc::tests::{inputs, job, purge, verified_rows};
+use crate::gc::tests::{inputs, job, verified_rows};
 use crate::gc::{Fetched, rewrite};
 use crate::index::MapEngine;
+use crate::tests::fixture::{Fixture, root};
+use crate::tests::model::{KeyWrite, Rows};
 use crate::tests::repair::{repair_all, scrub_node};
-use crate::tests::store::{self, Node, Rows, id, open_store, root};
 use crate::*;
 
 /// Whether the received snapshot is live.
@@ -32,7 +32,7 @@ pub enum Installed {
 
 /// Expected rows, and the responses to clients.
 #[derive(Clone, Debug)]
-pub struct Model {
+pub struct Promised {
     /// Rows after each log index of the old store.
     pub old: BTreeMap<u64, Rows>,
     /// Rows of the received snapshot, and after each later log index.
@@ -44,7 +44,7 @@ pub struct Model {
     pub is_corrupt: bool,
 }
 
-impl Model {
+impl Promised {
     fn history(&mut self) -> &mut BTreeMap<u64, Rows> {
         match self.installed {
             Installed::Yes => &mut self.new,
@@ -53,7 +53,7 @@ impl Model {
     }
 
     /// Scrubs `node`, and repairs it with the values of this model.
-    pub fn repair(&self, node: &mut Node) {
+    pub fn repair(&self, node: &mut Fixture) {
         scrub_node(node);
         repair_all(node, |key, &IndexEntry { log_index, .. }| {
             Fetched::Record(encode_record(log_index, key, &self.old[&log_index][key].0))
@@ -72,14 +72,14 @@ pub fn options() -> StoreOptions {
     StoreOptions {
         value_segment_bytes: 8 << 10,
         relocate_keys: 2,
-        ..store::options()
+        ..crate::tests::fixture::options()
     }
 }
 
 /// A store with simulated crashes before and after each step.
 pub struct Subject {
-    pub node: Node,
-    pub model: Arc<Mutex<Model>>,
+    pub node: Fixture,
+    pub model: Arc<Mutex<Promised>>,
     pub recorder: Recorder,
     /// Steps of opens after crashes.
     reopened: Arc<Mutex<Counts>>,
@@ -87,7 +87,7 @@ pub struct Subject {
 
 impl Subject {
     pub fn new(seed: u64) -> Subject {
-        let model = Arc::new(Mutex::new(Model {
+        let model = Arc::new(Mutex::new(Promised {
             old: BTreeMap::from([(0, Rows::new())]),
             new: BTreeMap::new(),
             acked: 0,
@@ -107,12 +107,7 @@ impl Subject {
         };
         let recorder = Recorder::new(CrashFs::new(), Arc::default(), seed, Arc::new(check));
         let (fs, engine) = (StepFs(recorder.clone()), StepEngine(recorder.clone()));
-        let (store, writer) = open_store(Arc::new(fs), Arc::new(engine), options()).unwrap();
-        let node = Node {
-            store,
-            writer,
-            history: BTreeMap::new(),
-        };
+        let node = Fixture::open_with(Arc::new(fs), Arc::new(engine), options()).unwrap();
         Subject {
             node,
             model,
@@ -121,13 +116,13 @@ impl Subject {
         }
     }
 
-    pub fn model(&self) -> MutexGuard<'_, Model> {
+    pub fn model(&self) -> MutexGuard<'_, Promised> {
         lock(&self.model)
     }
 
     /// Syncs and applies a random write.
     pub fn write(&mut self, rng: &mut StdRng) {
-        write(&self.node.store, &mut self.node.writer, &self.model, rng);
+        write(&mut self.node, &self.model, rng);
     }
 
     /// Writes until the log has `segments` segments.
@@ -145,39 +140,14 @@ impl Subject {
     }
 }
 
-pub fn write(store: &Store, writer: &mut Writer, model: &Mutex<Model>, rng: &mut StdRng) {
-    let index = store.log().last_log_id().map_or(0, |id| id.index) + 1;
-    let key = format!("key-{}", rng.random_range(0..30)).into_bytes();
-    let mut rows = lock(model).rows();
-    let command = if rng.random_range(0..6) == 0 {
-        rows.remove(&key);
-        Command::delete(&key)
-    } else {
-        let len = [
-            rng.random_range(0..16),
-            rng.random_range(17..600),
-            rng.random_range(1000..3000),
-        ];
-        let value = vec![rng.random(); len[rng.random_range(0..3)]];
-        rows.insert(key.clone(), (value.clone(), index));
-        Command::put(&key, &value)
-    };
+/// Syncs and applies a random write, which counts as acknowledged after the sync.
+pub fn write(node: &mut Fixture, model: &Mutex<Promised>, rng: &mut StdRng) {
+    let (write, index) = (KeyWrite::random(rng), node.last() + 1);
+    let rows = write.after(lock(model).rows(), index);
     lock(model).history().insert(index, rows);
-    let entry = Entry {
-        log_id: id(index),
-        payload: Payload::Command(command.seal(index)),
-    };
-    store
-        .log()
-        .append(vec![entry], Box::new(|done| done.unwrap()))
-        .unwrap();
-    while writer.step().unwrap().is_some() {}
+    node.command(write.command());
     lock(model).acked = index;
-    let metas = store
-        .log()
-        .entries_without_values(index..index + 1, options().inline_value_max)
-        .unwrap();
-    store.apply(metas, &ApplyContext::default()).unwrap();
+    node.apply();
 }
 
 pub fn add(counts: &mut Counts, more: Counts) {
@@ -191,7 +161,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Opens the store after a crash, with further crashes before and after each step of the open.
-fn reopen(crash: &Crash, model: &Model) -> Counts {
+fn reopen(crash: &Crash, model: &Promised) -> Counts {
     let model = model.clone();
     let check = move |crash: Crash| check_crash(&crash, &model);
     let engine = Arc::new(crash.engine.after_crash(|all| all));
@@ -206,7 +176,7 @@ fn reopen(crash: &Crash, model: &Model) -> Counts {
 
 /// Asserts that the store after a crash has exactly the acknowledged rows and the needed files, before and
 /// after gc, and that it accepts writes.
-fn check_crash(crash: &Crash, model: &Model) {
+fn check_crash(crash: &Crash, model: &Promised) {
     let engine = Arc::clone(&crash.engine) as Arc<dyn Engine>;
     let (mut node, purged) = open(&crash.fs, engine);
     let installed = node.store.index().state().installed_at.is_some();
@@ -234,7 +204,7 @@ fn check_crash(crash: &Crash, model: &Model) {
     let rows = &history[&last];
     assert_eq!(verified_rows(&node), *rows, "after the open");
 
-    purge(&mut node);
+    node.purge();
     let everything = job(inputs(&node), 2);
     let number = node.store.super_version().number;
     let done = rewrite(&node.store, &everything, number, &mut |_| {
@@ -262,15 +232,11 @@ fn check_crash(crash: &Crash, model: &Model) {
 }
 
 /// Opens a store. Returns it with the durable purge point of its log.
-fn open(fs: &CrashFs, engine: Arc<dyn Engine>) -> (Node, Option<LogId>) {
+fn open(fs: &CrashFs, engine: Arc<dyn Engine>) -> (Fixture, Option<LogId>) {
     let data = DataDir::unlocked(Arc::new(fs.clone()), &root()).unwrap();
     let opened = Store::open(Arc::new(data), engine, options());
     let (store, writer, recovered) = opened.unwrap_or_else(|e| panic!("cannot open the store: {e}"));
-    let node = Node {
-        store,
-        writer,
-        history: BTreeMap::new(),
-    };
+    let node = Fixture::new(store, writer);
     (node, recovered.purged)
 }
 

@@ -1,42 +1,22 @@
-//! A seeded sequence of writes, and a simple model of its effect.
+//! A seeded sequence of writes, and the state of the model after each.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use nezha_api::log::request::Request;
 use nezha_api::log::{Operation, Put, SetHistoryLimit, Txn, operation};
-use nezha_vlog::{Command, Entry, LogId, Payload, record_len};
+use nezha_vlog::{Command, Entry, LogId, Payload};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::Events;
-use crate::command;
-use crate::command::WriteResult;
+use crate::command::{self, WriteResult};
+use crate::tests::model::{Model, ModelRow};
 
 const KEYS: u32 = 40;
 
 /// Inline limits of the replicas. The sequence has values close to each of them.
 pub(super) const INLINE_MAX: [u32; 4] = [0, 16, 128, 400];
-
-/// A live key.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Row {
-    pub value: Bytes,
-    pub create_revision: u64,
-    pub mod_revision: u64,
-    pub version: u64,
-}
-
-/// State that must be equal on all replicas with the same applied index.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct State {
-    pub applied: Option<LogId>,
-    pub revision: u64,
-    pub membership_log_id: Option<LogId>,
-    pub membership: Bytes,
-    pub max_node_id: u64,
-    pub rows: BTreeMap<Bytes, Row>,
-}
 
 /// A write of a client.
 enum Write {
@@ -48,60 +28,25 @@ enum Write {
     History(Request),
 }
 
-impl State {
-    /// Returns the sum of the record lengths of all live keys.
-    pub fn live_bytes(&self) -> u64 {
-        let lens = self
-            .rows
-            .iter()
-            .map(|(key, row)| record_len(key.len(), row.value.len()));
-        lens.sum()
-    }
-
-    /// Applies a write, and returns the result if it is a put or a delete of one key.
-    fn apply(&mut self, write: Write, events: &mut Events) -> Option<WriteResult> {
-        let (key, value, precondition) = match write {
-            Write::OneKey(key, value, precondition) => (key, value, precondition),
-            Write::History(_) => return None,
+impl Write {
+    /// Applies the write, and returns the result if it is a put or a delete of one key.
+    fn apply(self, state: &mut Model, events: &mut Events) -> Option<WriteResult> {
+        match self {
+            Write::History(_) => None,
             Write::Puts(puts) => {
                 events.count("transaction");
-                self.revision += 1;
-                puts.into_iter().for_each(|(key, value)| self.put(key, value));
-                return None;
+                state.put_all(puts);
+                None
             }
-        };
-        let current = self.rows.get(&key).map_or(0, |row| row.mod_revision);
-        let succeeded = precondition.is_none_or(|required| required == current);
-        let deleted = succeeded && value.is_none() && self.rows.remove(&key).is_some();
-        if !succeeded {
-            events.count("precondition failed");
-        } else if deleted {
-            events.count("delete");
-            self.revision += 1;
-        } else if let Some(value) = value {
-            if current != 0 {
-                events.count("overwrite");
+            Write::OneKey(key, value, required) => {
+                let overwrites = value.is_some() && state.rows.contains_key(&key);
+                let result = state.write(key, value, required);
+                events.add("precondition failed", u64::from(!result.succeeded));
+                events.add("delete", u64::from(result.deleted));
+                events.add("overwrite", u64::from(result.succeeded && overwrites));
+                Some(result)
             }
-            self.revision += 1;
-            self.put(key.clone(), value);
         }
-        Some(WriteResult {
-            succeeded,
-            deleted,
-            mod_revision: self.rows.get(&key).map_or(0, |row| row.mod_revision),
-            revision: self.revision,
-        })
-    }
-
-    fn put(&mut self, key: Bytes, value: Bytes) {
-        let found = self.rows.get(&key);
-        let row = Row {
-            value,
-            create_revision: found.map_or(self.revision, |row| row.create_revision),
-            mod_revision: self.revision,
-            version: found.map_or(0, |row| row.version) + 1,
-        };
-        self.rows.insert(key, row);
     }
 }
 
@@ -111,23 +56,20 @@ pub(super) fn max_node_id(membership: &Bytes) -> u64 {
 }
 
 /// Committed log entries, from log index 1.
-pub(super) struct Model {
+pub(super) struct Sequence {
     pub seed: u64,
     entries: Vec<Entry>,
     /// State after each log index, from 0.
-    states: Vec<State>,
+    states: Vec<Model>,
     results: Vec<Option<WriteResult>>,
 }
 
-impl Model {
-    pub fn new(seed: u64, len: u64, events: &mut Events) -> Model {
-        let mut model = Model {
+impl Sequence {
+    pub fn new(seed: u64, len: u64, events: &mut Events) -> Sequence {
+        let mut sequence = Sequence {
             seed,
             entries: Vec::new(),
-            states: vec![State {
-                revision: 1,
-                ..State::default()
-            }],
+            states: vec![Model::new()],
             results: Vec::new(),
         };
         let mut rng = StdRng::seed_from_u64(seed);
@@ -138,15 +80,15 @@ impl Model {
                 term += 2;
             }
             let log_id = log_id_at(term, index);
-            let write = random_write(&mut rng, model.state(index - 1));
+            let write = random_write(&mut rng, sequence.state(index - 1));
             let payload = match rng.random_range(0..25) {
                 0 => Payload::Blank,
                 1 => Payload::Membership(Bytes::from(vec![rng.random_range(1..9); 3])),
                 _ => Payload::Command(encode(&write).seal(index)),
             };
-            model.push(Entry { log_id, payload }, write, events);
+            sequence.push(Entry { log_id, payload }, write, events);
         }
-        model
+        sequence
     }
 
     fn push(&mut self, entry: Entry, write: Write, events: &mut Events) {
@@ -160,7 +102,7 @@ impl Model {
                 state.membership_log_id = Some(entry.log_id);
                 state.membership = bytes.clone();
             }
-            Payload::Command(_) => result = state.apply(write, events),
+            Payload::Command(_) => result = write.apply(&mut state, events),
         }
         self.entries.push(entry);
         self.states.push(state);
@@ -179,12 +121,12 @@ impl Model {
         self.entry(index).log_id
     }
 
-    pub fn state(&self, index: u64) -> &State {
+    pub fn state(&self, index: u64) -> &Model {
         &self.states[index as usize]
     }
 
     /// Returns all keys at a revision.
-    pub fn rows_at(&self, revision: u64) -> &BTreeMap<Bytes, Row> {
+    pub fn rows_at(&self, revision: u64) -> &BTreeMap<Bytes, ModelRow> {
         &self.states[self.states.partition_point(|state| state.revision < revision)].rows
     }
 
@@ -261,7 +203,7 @@ fn value(rng: &mut StdRng) -> Bytes {
 }
 
 /// Returns a random write for `state`: often with hot keys, and with values of all sizes.
-fn random_write(rng: &mut StdRng, state: &State) -> Write {
+fn random_write(rng: &mut StdRng, state: &Model) -> Write {
     match rng.random_range(0..if state.revision < 8 { 6 } else { 100 }) {
         0 | 1 => {
             let bytes_max = [0, 15 << 10, 60 << 10, 200 << 10, 1 << 30][rng.random_range(0..5)];
