@@ -1,7 +1,7 @@
 //! Reads and writes the snapshot files of etcd 3.4 to 3.7. All calls block.
 //!
 //! Such a file is a database of bbolt (`bbolt/`) with the buckets of etcd (`schema.rs`), followed by its
-//! SHA-256. [`Snapshot`] reads one. [`Writer`] writes one from keys in the order of their revisions, which
+//! SHA-256. [`EtcdSnapshot`] reads one. [`Writer`] writes one from keys in the order of their revisions, which
 //! [`Sorter`] produces.
 
 #![forbid(unsafe_code)]
@@ -16,9 +16,9 @@ mod sorter;
 mod tests;
 mod writer;
 
-pub use bbolt::{Layout, Source};
+pub use bbolt::{Layout, ReadAt};
 pub use error::Error;
-pub use reader::Snapshot;
+pub use reader::EtcdSnapshot;
 pub use schema::{Auth, Lease, Role, SCHEMA_VERSION, User};
 pub use sorter::Sorter;
 pub use writer::{Writer, to_bytes};

@@ -1,7 +1,7 @@
 //! Reads the current state from a snapshot file.
 //!
 //! The file has all changes since etcd's last compaction. A first pass finds the last change of each key, and
-//! [`Snapshot::keys`] reads these again. Memory: the leases and users, and about 100 bytes for each key.
+//! [`EtcdSnapshot::keys`] reads these again. Memory: the leases and users, and about 100 bytes for each key.
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use std::collections::{HashMap, HashSet};
@@ -11,7 +11,7 @@ use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use nezha_api::etcd::KeyValue;
 use prost::Message;
 
-use crate::bbolt::{Database, Row, Source};
+use crate::bbolt::{Database, ReadAt, StoredElement};
 use crate::error::{Error, corrupt, ensure};
 use crate::schema::*;
 
@@ -19,7 +19,7 @@ use crate::schema::*;
 const READ_BYTES: u64 = 256 << 10;
 
 /// A verified snapshot file.
-pub struct Snapshot {
+pub struct EtcdSnapshot {
     /// The revision at which etcd would start from this file.
     pub revision: i64,
     /// Number of live keys.
@@ -50,9 +50,9 @@ struct LiveRow {
     value_len: u32,
 }
 
-impl Snapshot {
+impl EtcdSnapshot {
     /// Reads and verifies a file.
-    pub fn open(source: impl Source) -> Result<Self, Error> {
+    pub fn open(source: impl ReadAt) -> Result<Self, Error> {
         let database = Database::open(Box::new(source))?;
         let (live_rows, last_revision) = find_live_rows(&database)?;
         let is_lease = |lease: &Lease, key: &[u8]| lease.id != 0 && lease.id.to_be_bytes() == key;
@@ -96,7 +96,7 @@ impl Snapshot {
     }
 }
 
-fn decode<M: Message + Default>(row: &Row) -> Result<M, Error> {
+fn decode<M: Message + Default>(row: &StoredElement) -> Result<M, Error> {
     M::decode(row.value.clone()).map_err(|error| corrupt(row.page, error.to_string()))
 }
 
@@ -105,7 +105,7 @@ fn decode_revision(page: u64, bytes: &[u8]) -> Result<(i64, bool), Error> {
 }
 
 /// Decodes a row of the bucket of the keys, and returns whether it is a put.
-fn decode_change(row: &Row) -> Result<(KeyValue, bool), Error> {
+fn decode_change(row: &StoredElement) -> Result<(KeyValue, bool), Error> {
     let (revision, is_tombstone) = decode_revision(row.page, &row.key)?;
     let mut change: KeyValue = decode(row)?;
     let is_put = !is_tombstone && !row.value.is_empty();
@@ -197,7 +197,7 @@ fn read_auth(database: &Database) -> Result<Auth, Error> {
         ..Auth::default()
     };
     for row in database.bucket(AUTH)? {
-        let Row { page, key, value, .. } = row?;
+        let StoredElement { page, key, value, .. } = row?;
         match (&value[..], value[..].try_into()) {
             ([enabled @ (0 | 1)], _) if key == AUTH_ENABLED => auth.enabled = *enabled == 1,
             (_, Ok(revision)) if key == AUTH_REVISION => auth.revision = u64::from_be_bytes(revision),

@@ -50,7 +50,7 @@ fn auth(count: usize) -> Auth {
     }
 }
 
-fn keys_of(snapshot: &Snapshot) -> Vec<KeyValue> {
+fn keys_of(snapshot: &EtcdSnapshot) -> Vec<KeyValue> {
     snapshot.keys().map(Result::unwrap).collect()
 }
 
@@ -91,7 +91,7 @@ fn random_histories_keep_their_last_state() {
         fill(Writer::new(&mut file, layout).unwrap(), true);
         assert_eq!(file.len() as u64, layout.bytes() + 32, "seed {seed}");
 
-        let read = Snapshot::open(file).unwrap();
+        let read = EtcdSnapshot::open(file).unwrap();
         let mut keys = keys_of(&read);
         keys.sort_by_key(|put| put.key.clone());
         assert!(keys.iter().eq(live.values().flatten()), "seed {seed}");
@@ -127,7 +127,7 @@ fn branches(file: &[u8]) -> Vec<(usize, u8)> {
 }
 
 fn corrupt_page(file: Vec<u8>) -> Option<usize> {
-    match Snapshot::open(file) {
+    match EtcdSnapshot::open(file) {
         Err(Error::Corruption { page, .. }) => Some(page as usize),
         _ => None,
     }
@@ -140,7 +140,7 @@ fn each_branch_has_two_children() {
         let file = file_with(leaves);
         let children = branches(&file).into_iter().map(|(_, children)| children);
         assert!(children.min() >= Some(2), "{leaves}");
-        assert_eq!(Snapshot::open(file).unwrap().key_count, u64::from(leaves));
+        assert_eq!(EtcdSnapshot::open(file).unwrap().key_count, u64::from(leaves));
     }
 }
 
@@ -162,7 +162,7 @@ fn each_truncation_is_refused_with_its_page() {
     for len in (0..file.len()).filter(|len| *len != file.len() - 32) {
         assert_eq!(corrupt_page(file[..len].to_vec()), Some(len / PAGE), "{len}");
     }
-    assert!(!Snapshot::open(without_checksum(file)).unwrap().has_checksum);
+    assert!(!EtcdSnapshot::open(without_checksum(file)).unwrap().has_checksum);
 }
 
 #[test]
@@ -171,7 +171,7 @@ fn each_changed_byte_is_refused() {
     for (at, mask) in (0..file.len()).flat_map(|at| [(at, 1), (at, 0xff)]) {
         let mut changed = file.clone();
         changed[at] ^= mask;
-        assert!(Snapshot::open(changed).is_err(), "{at}");
+        assert!(EtcdSnapshot::open(changed).is_err(), "{at}");
     }
 }
 
@@ -200,8 +200,11 @@ fn a_name_that_is_not_utf8_is_not_corruption() {
         while let Some(at) = file.windows(5).position(|bytes| bytes == name.as_bytes()) {
             file[at + 4] = 0xff;
         }
-        assert!(matches!(Snapshot::open(file.clone()), Err(Error::Checksum)));
-        let error = Snapshot::open(without_checksum(file)).err().unwrap().to_string();
+        assert!(matches!(EtcdSnapshot::open(file.clone()), Err(Error::Checksum)));
+        let error = EtcdSnapshot::open(without_checksum(file))
+            .err()
+            .unwrap()
+            .to_string();
         let expected = format!(r#"the {kind} name "{kind}\xff" in page "#);
         assert!(error.starts_with(&expected), "{error}");
     }
@@ -211,9 +214,9 @@ fn a_name_that_is_not_utf8_is_not_corruption() {
 fn the_newer_meta_page_is_current() {
     let (mut file, other) = (without_checksum(file_with(3)), file_with(9));
     file[..PAGE].copy_from_slice(&other[..PAGE]);
-    assert_eq!(Snapshot::open(file.clone()).unwrap().key_count, 3);
+    assert_eq!(EtcdSnapshot::open(file.clone()).unwrap().key_count, 3);
     file[..2 * PAGE].rotate_left(PAGE);
-    assert_eq!(Snapshot::open(file).unwrap().key_count, 3);
+    assert_eq!(EtcdSnapshot::open(file).unwrap().key_count, 3);
 }
 
 #[test]
@@ -222,7 +225,7 @@ fn a_key_loses_a_missing_lease() {
         lease: 7,
         ..put(1, 2, 3)
     };
-    let snapshot = Snapshot::open(to_bytes(2, &[key], &[], &auth(0))).unwrap();
+    let snapshot = EtcdSnapshot::open(to_bytes(2, &[key], &[], &auth(0))).unwrap();
     assert_eq!(keys_of(&snapshot), [put(1, 2, 3)]);
 }
 

@@ -129,7 +129,7 @@ impl<'a> BackupReader<'a> {
         })
     }
 
-    fn import_error(&self, error: StoreError) -> RestoreError {
+    fn install_error(&self, error: StoreError) -> RestoreError {
         match error {
             StoreError::InvalidSnapshot { .. } => self.corrupt(error),
             error => error.into(),
@@ -156,17 +156,21 @@ impl<'a> BackupReader<'a> {
 
     /// Installs the first file, and returns the state hash that it contains.
     pub fn install_snapshot(&mut self, store: &mut OfflineStore) -> Result<Bytes, RestoreError> {
-        let mut import = store.store.import()?;
+        let mut incoming = store.store.begin_install()?;
         loop {
             match self.next_item()? {
                 Item::Data { data, .. } => {
-                    import.write_all(&data).map_err(|error| match error.downcast() {
-                        Ok(error) => self.import_error(error),
-                        Err(error) => BackupError::Io(error).into(),
-                    })?
+                    incoming
+                        .write_all(&data)
+                        .map_err(|error| match error.downcast() {
+                            Ok(error) => self.install_error(error),
+                            Err(error) => BackupError::Io(error).into(),
+                        })?
                 }
                 Item::End { header, state_hash } => {
-                    store.install(import).map_err(|error| self.import_error(error))?;
+                    store
+                        .install(incoming)
+                        .map_err(|error| self.install_error(error))?;
                     return self.end_file(store, header.end).map(|()| state_hash);
                 }
             }

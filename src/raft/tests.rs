@@ -182,11 +182,11 @@ pub(super) async fn stage(sent: SnapshotData, store: &Store) -> SnapshotData {
     let SnapshotData::SnapshotStream(mut stream) = sent else {
         panic!("not an outgoing snapshot")
     };
-    let mut import = store.import().unwrap();
+    let mut incoming = store.begin_install().unwrap();
     while let Some(chunk) = stream.next_chunk().await.unwrap() {
-        import.write_all(&chunk).unwrap();
+        incoming.write_all(&chunk).unwrap();
     }
-    SnapshotData::StagedSnapshot(DropOnBlocking::new(store.executor(), import.finish().unwrap()))
+    SnapshotData::StagedSnapshot(DropOnBlocking::new(store.executor(), incoming.finish().unwrap()))
 }
 
 /// I1, I2: after a power failure, all acknowledged entries exist, the others are a prefix, and no truncated

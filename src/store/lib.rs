@@ -60,7 +60,7 @@ pub use read::cursor::{Cursor, KeyScan, PinnedView, Rest};
 pub use read::super_version::SuperVersion;
 pub use read::value_reader::{ValueReader, ValueRow};
 pub use snapshot::export::{export, export_with_hash, log_position};
-pub use snapshot::import::SnapshotImport;
+pub use snapshot::install::SnapshotInstall;
 pub use snapshot::pins::{SnapshotPin, SnapshotPins};
 pub use snapshot::stager::StagedSnapshot;
 

@@ -234,11 +234,11 @@ impl Index for ClassicIndex {
     }
 
     fn view(&self) -> Result<Box<dyn IndexView + '_>, IndexError> {
-        let snapshot = self.db.snapshot();
-        let state = read_state(&self.dir, |key| snapshot.get(key))?;
+        let rocks_snapshot = self.db.snapshot();
+        let state = read_state(&self.dir, |key| rocks_snapshot.get(key))?;
         Ok(Box::new(ClassicView {
             index: self,
-            snapshot,
+            rocks_snapshot,
             state,
         }))
     }
@@ -279,7 +279,7 @@ impl Index for ClassicIndex {
 
 struct ClassicView<'a> {
     index: &'a ClassicIndex,
-    snapshot: rocksdb::Snapshot<'a>,
+    rocks_snapshot: rocksdb::Snapshot<'a>,
     state: AppliedState,
 }
 
@@ -297,7 +297,7 @@ impl IndexView for ClassicView<'_> {
     }
 
     fn get(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError> {
-        let found = self.snapshot.get_pinned(format::row_key(key));
+        let found = self.rocks_snapshot.get_pinned(format::row_key(key));
         let found = found.map_err(|e| failure("get", &self.index.dir, &e))?;
         found.map(|bytes| self.index.row(&bytes)).transpose()
     }
@@ -314,7 +314,7 @@ impl IndexView for ClassicView<'_> {
         let mut options = ReadOptions::default();
         options.set_iterate_lower_bound(from);
         options.set_iterate_upper_bound(to);
-        let mut rows = self.snapshot.raw_iterator_opt(options);
+        let mut rows = self.rocks_snapshot.raw_iterator_opt(options);
         if range.reverse {
             rows.seek_to_last()
         } else {
@@ -331,7 +331,7 @@ impl IndexView for ClassicView<'_> {
     }
 
     fn system_row(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError> {
-        let found = self.snapshot.get(format::system_key(key));
+        let found = self.rocks_snapshot.get(format::system_key(key));
         Ok(found
             .map_err(|e| failure("get", &self.index.dir, &e))?
             .map(Bytes::from))
@@ -340,7 +340,7 @@ impl IndexView for ClassicView<'_> {
     fn scan_system(&self, start: &[u8], end: &[u8], visit: &mut RowVisitor<'_>) -> Result<(), IndexError> {
         let mut options = ReadOptions::default();
         options.set_iterate_range(format::system_key(start)..format::system_key(end));
-        let mut rows = self.snapshot.raw_iterator_opt(options);
+        let mut rows = self.rocks_snapshot.raw_iterator_opt(options);
         rows.seek_to_first();
         while rows
             .item()

@@ -21,7 +21,7 @@ mod values;
 mod workload;
 
 pub use args::{BenchArgs, Consistency, YCSB_EXAMPLES, YcsbArgs};
-pub use driver::{Driver, Row, nezha::NezhaDriver};
+pub use driver::{Driver, ScannedRecord, nezha::NezhaDriver};
 pub use errors::{BenchError, NOT_CONNECTED, OpError, exit_code};
 pub use runner::run_workload;
 

@@ -127,7 +127,7 @@ fn twins(spans: &[Span]) -> Vec<Option<usize>> {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Node {
+enum ListEntry {
     /// Number of extra nodes: head and end.
     Edge,
     Call(usize),
@@ -158,7 +158,7 @@ struct Searcher<'a, M: Model> {
     model: &'a M,
     spans: &'a [Span],
     list: List,
-    nodes: Vec<Node>,
+    nodes: Vec<ListEntry>,
     /// Nodes of invocation and response of each span.
     places: Vec<(usize, Option<usize>)>,
     /// For each span with a rank, the certain ones with a lower rank.
@@ -187,18 +187,18 @@ impl<'a, M: Model> Searcher<'a, M> {
         }
         // At equal times, invocations come first: such operations are concurrent.
         marks.sort_unstable();
-        let mut nodes = vec![Node::Edge];
+        let mut nodes = vec![ListEntry::Edge];
         let mut places = vec![(0, None); spans.len()];
         for (_, is_return, position) in marks {
             if is_return {
                 places[position].1 = Some(nodes.len());
-                nodes.push(Node::Return);
+                nodes.push(ListEntry::Return);
             } else {
                 places[position].0 = nodes.len();
-                nodes.push(Node::Call(position));
+                nodes.push(ListEntry::Call(position));
             }
         }
-        nodes.push(Node::Edge);
+        nodes.push(ListEntry::Edge);
         let mut ranks: Vec<u64> = spans
             .iter()
             .filter(|span| span.sure)
@@ -245,7 +245,7 @@ impl<'a, M: Model> Searcher<'a, M> {
                 return Search::Linearizable;
             }
             match self.nodes[node] {
-                Node::Call(span) => match self.attempt(span, &state, turn) {
+                ListEntry::Call(span) => match self.attempt(span, &state, turn) {
                     Some((next, free)) => {
                         if budget.states == 0 || self.is_late(budget) {
                             return Search::GivenUp;
@@ -263,10 +263,10 @@ impl<'a, M: Model> Searcher<'a, M> {
                     None => node = self.list.next[node],
                 },
                 // No later operation may take effect before this response.
-                Node::Return | Node::Edge if turn == Turn::Sure => {
+                ListEntry::Return | ListEntry::Edge if turn == Turn::Sure => {
                     (turn, node) = (Turn::Unsure, self.list.first());
                 }
-                Node::Return | Node::Edge => loop {
+                ListEntry::Return | ListEntry::Edge => loop {
                     let Some(choice) = choices.pop() else {
                         return Search::Impossible;
                     };

@@ -18,7 +18,7 @@ pub struct Console {
 }
 
 /// The status line; removed when dropped.
-pub struct Progress {
+pub struct StatusLine {
     stop: Arc<AtomicBool>,
     thread: Option<std::thread::JoinHandle<()>>,
 }
@@ -41,10 +41,10 @@ impl Console {
     }
 
     /// Starts the status line.
-    pub fn progress(&self, recorder: Arc<Recorder>) -> Progress {
+    pub fn progress(&self, recorder: Arc<Recorder>) -> StatusLine {
         let stop = Arc::new(AtomicBool::new(false));
         if self.quiet || !self.terminal {
-            return Progress { stop, thread: None };
+            return StatusLine { stop, thread: None };
         }
         let (console, stopped) = (self.clone(), stop.clone());
         let thread = std::thread::spawn(move || {
@@ -66,7 +66,7 @@ impl Console {
             }
             console.write(console.clear());
         });
-        Progress {
+        StatusLine {
             stop,
             thread: Some(thread),
         }
@@ -84,7 +84,7 @@ impl Console {
     }
 }
 
-impl Drop for Progress {
+impl Drop for StatusLine {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {

@@ -11,7 +11,7 @@ use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, 
 use tokio_rustls::server::TlsStream;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::trusted_certificates::{Purpose, TrustedCertificates, verify_signatures_with_inner};
+use crate::trusted_certificates::{Presenter, TrustedCertificates, verify_signatures_with_inner};
 
 /// Allowed names of certificates; a certificate needs at least one of them. Empty: every name is allowed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -75,7 +75,7 @@ impl ClientCertVerifier for ClientVerifier {
     ) -> Result<ClientCertVerified, Error> {
         if let Err(error) = self.inner.verify_client_cert(end_entity, intermediates, now) {
             self.trusted
-                .verify_rejected(end_entity, intermediates, Purpose::Client, error)?;
+                .verify_rejected(end_entity, intermediates, Presenter::Client, error)?;
         }
         self.allowed.check(end_entity)?;
         Ok(ClientCertVerified::assertion())

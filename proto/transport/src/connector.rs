@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::diagnosis::{parse, unsupported_chain};
 use crate::error::explain;
-use crate::trusted_certificates::{Purpose, TrustedCertificates, verify_signatures_with_inner};
+use crate::trusted_certificates::{Presenter, TrustedCertificates, verify_signatures_with_inner};
 use crate::{AllowedNames, Http2Stream, REJECTION_GRACE, TlsAcceptor, TlsError, files, provider};
 
 /// Files and checks of a client.
@@ -64,7 +64,7 @@ impl ConnectorOptions {
             Some((cert, key)) => {
                 let chain = files::own_certificates(cert, &files::read(cert)?)?;
                 let parsed: Vec<_> = chain.iter().map_while(parse).collect();
-                rejection_cause = unsupported_chain(&parsed, Purpose::Client)
+                rejection_cause = unsupported_chain(&parsed, Presenter::Client)
                     .map(|cause| format!("{}: {cause}", cert.display()));
                 let private_key = files::private_key(key, &files::read(key)?)?;
                 let config = builder.with_client_auth_cert(chain, private_key);
@@ -163,7 +163,7 @@ impl ServerCertVerifier for ServerVerifier {
                 .verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
         if let Err(error) = verified {
             self.trusted
-                .verify_rejected(end_entity, intermediates, Purpose::Server, error)?;
+                .verify_rejected(end_entity, intermediates, Presenter::Server, error)?;
             verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
         }
         Ok(ServerCertVerified::assertion())

@@ -9,7 +9,7 @@ use x509_parser::prelude::{AlgorithmIdentifier, FromDer, X509Certificate, X509Ve
 use x509_parser::public_key::PublicKey;
 
 use crate::provider;
-use crate::trusted_certificates::Purpose;
+use crate::trusted_certificates::Presenter;
 
 pub(crate) const VERSION_1: &str = "the certificate has version 1 of X.509, and the TLS library needs \
                                     version 3: issue it again with an extension, for example: openssl x509 \
@@ -45,7 +45,7 @@ pub(crate) fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certi
 }
 
 /// Returns why the TLS library cannot accept a chain, which starts with the end entity.
-pub(crate) fn unsupported_chain(chain: &[X509Certificate<'_>], purpose: Purpose) -> Option<String> {
+pub(crate) fn unsupported_chain(chain: &[X509Certificate<'_>], purpose: Presenter) -> Option<String> {
     let (end_entity, issuers) = chain.split_first()?;
     let is_self_issued = |certificate: &X509Certificate<'_>| certificate.subject() == certificate.issuer();
     if end_entity.version() != X509Version::V3 {

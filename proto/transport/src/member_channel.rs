@@ -40,12 +40,12 @@ pub fn header_number(headers: &HeaderMap, name: &str) -> u64 {
 #[derive(Clone)]
 pub struct MemberChannel {
     channel: Channel,
-    state: Arc<State>,
+    state: Arc<ChannelState>,
     /// The token for each request, if the client has credentials.
     pub token: Option<Arc<Mutex<HeaderValue>>>,
 }
 
-struct State {
+struct ChannelState {
     created: Instant,
     /// The expected cluster; 0 until it is known.
     cluster_id: Arc<AtomicU64>,
@@ -62,7 +62,7 @@ impl MemberChannel {
     /// Like [`MemberChannel::new`], for channels that learn their cluster later: see
     /// [`MemberChannel::pin_cluster`].
     pub fn with_shared_cluster(channel: Channel, cluster_id: Arc<AtomicU64>) -> Self {
-        let state = Arc::new(State {
+        let state = Arc::new(ChannelState {
             created: Instant::now(),
             cluster_id,
             responder: Mutex::default(),

@@ -11,12 +11,12 @@ use crate::diagnosis::{Diagnosis, parse, unsupported_chain, unsupported_key};
 
 /// The side of a connection that presents a certificate.
 #[derive(Clone, Copy)]
-pub(crate) enum Purpose {
+pub(crate) enum Presenter {
     Server,
     Client,
 }
 
-impl Purpose {
+impl Presenter {
     /// Name of the extended key usage in openssl.
     pub(crate) fn name(self) -> &'static str {
         match self {
@@ -52,7 +52,7 @@ impl TrustedCertificates {
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        purpose: Purpose,
+        purpose: Presenter,
         error: Error,
     ) -> Result<(), Error> {
         let Error::InvalidCertificate(mut error) = error else {

@@ -52,12 +52,12 @@ impl Element {
 
 /// A node that was not written yet.
 #[derive(Default)]
-struct Node {
+struct PendingPage {
     elements: Vec<Element>,
     element_bytes: usize,
 }
 
-impl Node {
+impl PendingPage {
     fn push(&mut self, element: Element) {
         self.element_bytes += element.len();
         self.elements.push(element);
@@ -120,7 +120,7 @@ impl<W: Write> PageWriter<W> {
             pages.out.write_all(&layout.encode(page))?;
             pages.pad(META_BYTES)?;
         }
-        pages.write(&Node::default(), FREELIST)?;
+        pages.write(&PendingPage::default(), FREELIST)?;
         Ok(pages)
     }
 
@@ -145,7 +145,7 @@ impl<W: Write> PageWriter<W> {
     }
 
     /// Writes a node, and returns the element for its parent.
-    fn write(&mut self, node: &Node, kind: u16) -> io::Result<Element> {
+    fn write(&mut self, node: &PendingPage, kind: u16) -> io::Result<Element> {
         let (child, overflow) = (self.next_page, (node.len() - 1) / self.page_bytes);
         node.write(&mut self.out, child, kind, overflow as u32)?;
         self.pad(node.len())?;
@@ -174,7 +174,7 @@ impl<W: Write> PageWriter<W> {
 /// The last node of each level of a tree.
 #[derive(Default)]
 pub struct Tree {
-    leaf: Node,
+    leaf: PendingPage,
     /// The lowest level first.
     branches: Vec<Branch>,
 }
@@ -182,8 +182,8 @@ pub struct Tree {
 #[derive(Default)]
 struct Branch {
     /// The node before `last`, while `last` has too few children. At the end, the two are merged.
-    full: Option<Node>,
-    last: Node,
+    full: Option<PendingPage>,
+    last: PendingPage,
 }
 
 impl Tree {

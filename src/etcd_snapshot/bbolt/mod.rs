@@ -6,5 +6,5 @@ mod walker;
 
 pub(crate) use builder::{Element, PageWriter, Tree};
 pub use format::Layout;
-pub use walker::Source;
-pub(crate) use walker::{Database, Row};
+pub use walker::ReadAt;
+pub(crate) use walker::{Database, StoredElement};

@@ -18,14 +18,14 @@ const HEIGHT_MAX: usize = 48;
 const PATH_BYTES_MAX: u64 = 5 * nezha_api::VALUE_BYTES_CEILING as u64;
 
 /// A file, or its content in memory.
-pub trait Source: Send + Sync + 'static {
+pub trait ReadAt: Send + Sync + 'static {
     /// Returns the length in bytes.
     fn size(&self) -> io::Result<u64>;
     /// Fills `buffer` with the bytes at `offset`, which must exist.
     fn fill(&self, buffer: &mut [u8], offset: u64) -> io::Result<()>;
 }
 
-impl Source for File {
+impl ReadAt for File {
     fn size(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
     }
@@ -35,7 +35,7 @@ impl Source for File {
     }
 }
 
-impl Source for Vec<u8> {
+impl ReadAt for Vec<u8> {
     fn size(&self) -> io::Result<u64> {
         Ok(self.len() as u64)
     }
@@ -46,7 +46,7 @@ impl Source for Vec<u8> {
 }
 
 /// An element of a node.
-pub struct Row {
+pub struct StoredElement {
     /// The first page of its node, for errors.
     pub page: u64,
     pub key: Bytes,
@@ -58,14 +58,14 @@ pub struct Row {
 
 /// An open file of bbolt.
 pub struct Database {
-    pub source: Box<dyn Source>,
+    pub source: Box<dyn ReadAt>,
     pub layout: Layout,
     meta_page: u64,
 }
 
 impl Database {
     /// Reads the meta pages. Unlike bbolt, it needs both: the other one may lack acknowledged writes.
-    pub fn open(source: Box<dyn Source>) -> Result<Self, Error> {
+    pub fn open(source: Box<dyn ReadAt>) -> Result<Self, Error> {
         let size = source.size()?;
         let truncated = |page| corrupt(page, format!("the file is truncated after {size} bytes"));
         let read_meta = |page, offset: usize| {
@@ -102,7 +102,7 @@ impl Database {
         buckets.descend(self.meta_page, self.layout.root)?;
         let found = buckets.find(|row| !row.as_ref().is_ok_and(|row| row.key != name));
         let missing = || corrupt(self.layout.root, format!("etcd's bucket `{name}` is missing"));
-        let Row {
+        let StoredElement {
             page, value, flags, ..
         } = found.ok_or_else(missing)??;
         ensure(
@@ -127,7 +127,7 @@ impl Database {
 pub struct Walker<'a> {
     database: &'a Database,
     /// The remaining elements and the length of each node from the root to the current one.
-    path: Vec<(std::vec::IntoIter<Row>, u64)>,
+    path: Vec<(std::vec::IntoIter<StoredElement>, u64)>,
     pages_read: u64,
     last_key: Bytes,
 }
@@ -220,7 +220,7 @@ impl<'a> Walker<'a> {
         let mut data = Bytes::from(bytes).slice(table_end..);
         let rows = elements.into_iter().map(|(key_len, value_len, flags, child)| {
             let (key, value) = (data.split_to(key_len), data.split_to(value_len));
-            Row {
+            StoredElement {
                 page,
                 key,
                 value,
@@ -232,7 +232,7 @@ impl<'a> Walker<'a> {
         Ok(())
     }
 
-    fn next_row(&mut self) -> Result<Option<Row>, Error> {
+    fn next_row(&mut self) -> Result<Option<StoredElement>, Error> {
         let mut branch_key = Bytes::new();
         while let Some((node, _)) = self.path.last_mut() {
             let Some(row) = node.next() else {
@@ -253,7 +253,7 @@ impl<'a> Walker<'a> {
 }
 
 impl Iterator for Walker<'_> {
-    type Item = Result<Row, Error>;
+    type Item = Result<StoredElement, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.next_row().inspect_err(|_| self.path.clear()).transpose()

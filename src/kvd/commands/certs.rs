@@ -14,7 +14,7 @@ use nezha_transport::{ADMIN_NAME, Authority, MEMBER_NAME, is_host, member_option
 pub struct CertsOptions {
     /// Members, each with all host names and IP addresses at which clients and members reach it
     #[arg(value_name = "NAME=HOST,...", value_parser = parse_member)]
-    members: Vec<Member>,
+    members: Vec<MemberHosts>,
     /// Directory of the CA and the certificates; created if missing
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
@@ -28,7 +28,7 @@ pub struct CertsOptions {
 }
 
 #[derive(Debug, Clone)]
-struct Member {
+struct MemberHosts {
     name: String,
     /// Separated by commas.
     hosts: String,
@@ -44,13 +44,13 @@ fn parse_name(name: &str) -> Result<String, String> {
     name_problem(name).map_or_else(|| Ok(name.to_owned()), Err)
 }
 
-fn parse_member(text: &str) -> Result<Member, String> {
+fn parse_member(text: &str) -> Result<MemberHosts, String> {
     let parts = text
         .split_once('=')
         .filter(|(_, hosts)| hosts.split(',').all(is_host));
     let (name, hosts) = parts.ok_or("expected NAME=HOST,... without ports, and a space between members")?;
     let (name, hosts) = (parse_name(name)?, hosts.to_owned());
-    Ok(Member { name, hosts })
+    Ok(MemberHosts { name, hosts })
 }
 
 /// Writes new certificates and keys, and prints the options that use them. Keeps an existing CA.
@@ -63,7 +63,7 @@ pub fn write_certificates(options: &CertsOptions) -> anyhow::Result<()> {
     }
     let valid_until = SystemTime::now() + Duration::from_hours(24 * options.days);
     let authority = Authority::open(&options.dir, valid_until)?;
-    for Member { name, hosts } in &options.members {
+    for MemberHosts { name, hosts } in &options.members {
         let hosts: Vec<&str> = hosts.split(',').collect();
         let issued = authority.issue_until(MEMBER_NAME, &hosts, valid_until)?;
         let (cert, key) = issued.write(&members, name)?;

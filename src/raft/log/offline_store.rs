@@ -11,7 +11,7 @@ use nezha_api::log::request::Request;
 use nezha_store::data_dir::{DataDir, io_error};
 use nezha_store::index::{RocksEngine, RocksOptions, feature_level};
 use nezha_store::system::auth::{Caller, token_key};
-use nezha_store::{ApplyContext, SnapshotImport, Store, StoreError, StoreOptions, command};
+use nezha_store::{ApplyContext, SnapshotInstall, Store, StoreError, StoreOptions, command};
 use nezha_vlog::{Command, Entry, LogId, Payload, Seq, Vote, Writer};
 
 use crate::types::codec::{encode_membership, max_node_id};
@@ -91,8 +91,8 @@ impl OfflineStore {
     }
 
     /// Installs a snapshot in a store with an empty log.
-    pub fn install(&mut self, import: SnapshotImport) -> Result<(), StoreError> {
-        let staged = import.finish()?;
+    pub fn install(&mut self, incoming: SnapshotInstall) -> Result<(), StoreError> {
+        let staged = incoming.finish()?;
         self.store.install(&staged)?;
         self.sync(self.store.log().purge(staged.applied(), Box::new(|_| {})))
     }

@@ -9,12 +9,12 @@ use tokio::sync::Notify;
 /// size.
 pub(crate) struct Inflights {
     window: u64,
-    requests: Mutex<Requests>,
+    requests: Mutex<InflightQueue>,
     freed: Notify,
 }
 
 #[derive(Default)]
-struct Requests {
+struct InflightQueue {
     queue: VecDeque<u64>,
     bytes: u64,
 }

@@ -53,7 +53,7 @@ type Waiter = oneshot::Sender<RoundResult>;
 /// The rounds of this member in both roles. Cheap to clone.
 #[derive(Clone)]
 pub struct ReadIndex {
-    member: Arc<Member>,
+    member: Arc<RoundRunner>,
     as_leader: Rounds,
     as_follower: Rounds,
 }
@@ -61,7 +61,7 @@ pub struct ReadIndex {
 impl ReadIndex {
     /// Starts the tasks that run the rounds. They end when the last clone is dropped.
     pub fn spawn(raft: Raft, store: Arc<Store>, network: NetworkFactory, contact: LeaderContact) -> Self {
-        let member = Arc::new(Member {
+        let member = Arc::new(RoundRunner {
             raft,
             store,
             network,
@@ -106,13 +106,13 @@ struct Rounds {
 }
 
 impl Rounds {
-    fn of_leader(member: Arc<Member>) -> Self {
+    fn of_leader(member: Arc<RoundRunner>) -> Self {
         let start = move || member.clone().leader_round();
         planted!("read-index-reused" => return planted_bugs::reuse_last_round(Self::spawn(start)));
         Self::spawn(start)
     }
 
-    fn of_follower(member: Arc<Member>) -> Self {
+    fn of_follower(member: Arc<RoundRunner>) -> Self {
         let start = move || member.clone().follower_round();
         planted!("follower-reuses-read-index" => return planted_bugs::reuse_last_round(Self::spawn(start)));
         Self::spawn(start)
@@ -156,7 +156,7 @@ impl Rounds {
 }
 
 /// Runs the rounds of this member.
-struct Member {
+struct RoundRunner {
     raft: Raft,
     store: Arc<Store>,
     network: NetworkFactory,
@@ -166,7 +166,7 @@ struct Member {
     overdue: AtomicU64,
 }
 
-impl Member {
+impl RoundRunner {
     async fn leader_round(self: Arc<Self>) -> RoundResult {
         let raft = &self.raft;
         planted!("stale-read-deposed" => if let Some(at) = planted_bugs::unconfirmed(raft).await? { return Ok(at) });

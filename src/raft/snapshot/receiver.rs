@@ -28,7 +28,7 @@ use crate::types::errors::stop_unsupported;
 use crate::types::{NodeId, SnapshotMeta, Vote};
 use nezha_store::index::AppliedState;
 use nezha_store::index::feature_level;
-use nezha_store::{JoinError, SnapshotImport, Store};
+use nezha_store::{JoinError, SnapshotInstall, Store};
 
 /// Messages that arrive on one connection.
 pub(crate) type SnapshotParts = Pin<Box<dyn Stream<Item = Result<peer::SnapshotPart, Status>> + Send>>;
@@ -36,7 +36,7 @@ pub(crate) type SnapshotParts = Pin<Box<dyn Stream<Item = Result<peer::SnapshotP
 pub(crate) type SnapshotResponses =
     Pin<Box<dyn Stream<Item = Result<peer::SnapshotResponse, Status>> + Send>>;
 
-type Import = DropOnBlocking<SnapshotImport>;
+type Incoming = DropOnBlocking<SnapshotInstall>;
 
 /// Messages of a connection that are received while the previous one is processed.
 const PARTS_AHEAD: usize = 1;
@@ -282,8 +282,8 @@ impl Transfer {
         let started = Instant::now();
         let store = self.shared.store.clone();
         let executor = store.executor().clone();
-        let opening = executor.spawn_blocking(move || store.import());
-        let mut import = DropOnBlocking::new(&executor, to_status(self.with_keep_alive(opening).await)?);
+        let opening = executor.spawn_blocking(move || store.begin_install());
+        let mut incoming = DropOnBlocking::new(&executor, to_status(self.with_keep_alive(opening).await)?);
         let (mut chunks, mut bytes) = (0, 0);
         loop {
             self.respond(Progress::Staged(chunks));
@@ -292,11 +292,11 @@ impl Transfer {
                     (chunks, bytes) = (chunks + 1, bytes + data.len());
                     // A sender that reconnects during the write must continue after this chunk.
                     self.progress = Progress::Staged(chunks);
-                    import = self.stage(import, data).await?;
+                    incoming = self.stage(incoming, data).await?;
                 }
                 Ok(None) => break,
                 Err(status) => {
-                    import.close().await;
+                    incoming.close().await;
                     return Err(status);
                 }
             }
@@ -305,7 +305,7 @@ impl Transfer {
         let staged_seconds = started.elapsed().as_secs_f64();
         let drop_executor = executor.clone();
         let finishing = executor.spawn_blocking(move || {
-            import
+            incoming
                 .into_inner()
                 .finish()
                 .map(|staged| DropOnBlocking::new(&drop_executor, staged))
@@ -363,13 +363,13 @@ impl Transfer {
     }
 
     /// Writes a chunk to the staged store. Errors: the transfer has failed.
-    async fn stage(&mut self, import: Import, data: Bytes) -> Result<Import, Status> {
+    async fn stage(&mut self, incoming: Incoming, data: Bytes) -> Result<Incoming, Status> {
         let executor = self.shared.store.executor().clone();
         let staging = self.shared.store.executor().spawn_blocking(move || {
-            let mut import = import.into_inner();
-            import
+            let mut incoming = incoming.into_inner();
+            incoming
                 .write_all(&data)
-                .map(|()| DropOnBlocking::new(&executor, import))
+                .map(|()| DropOnBlocking::new(&executor, incoming))
         });
         // The sender keeps obsolete files until the transfer ends, so it must not wait for a disk that hangs.
         let progress = self.shared.timeouts.progress;

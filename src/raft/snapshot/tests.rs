@@ -29,7 +29,7 @@ use crate::log::purge_limit::PurgeLimit;
 use crate::network::NetworkFactory;
 use crate::tests::{Storage, put, run};
 use crate::types::{self, Vote};
-use member::{Accept, CorruptField, Fault, Member, identity, serve, serve_member, vote};
+use member::{Accept, CorruptField, Fault, TestMember, identity, serve, serve_member, vote};
 
 /// Number of values of the sender.
 const VALUES: u64 = 300;
@@ -97,9 +97,9 @@ fn values(store: &nezha_store::Store) -> BTreeMap<Vec<u8>, Vec<u8>> {
 }
 
 /// Sends a snapshot in one call that must succeed, and compares the stores.
-async fn transfers(timeouts: TransferTimeouts, faults: &[Fault]) -> Arc<Member> {
+async fn transfers(timeouts: TransferTimeouts, faults: &[Fault]) -> Arc<TestMember> {
     let mut node = sender().await;
-    let member = Member::new(receiver(), timeouts, 3, faults);
+    let member = TestMember::new(receiver(), timeouts, 3, faults);
     let addr = serve_member(&member).await;
     let vote_after = send(&mut node, &addr, unlimited(timeouts)).await;
     assert_eq!(vote_after, Ok(vote(3)));
@@ -135,7 +135,7 @@ fn a_new_connection_continues_after_the_chunk_that_is_being_written() {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_all().max_blocking_threads(1).build().unwrap();
     runtime.block_on(async {
-        let member = Member::new(receiver(), TIMEOUTS, 3, &[]);
+        let member = TestMember::new(receiver(), TIMEOUTS, 3, &[]);
         let connect = async || {
             let (parts, stream) = mpsc::channel(2);
             let header = peer::SnapshotHeader {
@@ -189,7 +189,7 @@ fn a_transfer_without_progress_is_aborted_and_not_installed() {
             ..TIMEOUTS
         };
         let mut node = sender().await;
-        let member = Member::new(
+        let member = TestMember::new(
             receiver(),
             timeouts,
             3,
@@ -207,7 +207,7 @@ fn a_transfer_without_progress_is_aborted_and_not_installed() {
 fn a_restarted_receiver_gets_a_new_transfer() {
     run(async {
         let mut node = sender().await;
-        let member = Member::new(receiver(), TIMEOUTS, 3, &[Fault::Restart(12)]);
+        let member = TestMember::new(receiver(), TIMEOUTS, 3, &[Fault::Restart(12)]);
         let addr = serve_member(&member).await;
         let error = send(&mut node, &addr, unlimited(TIMEOUTS)).await.unwrap_err();
         assert!(
@@ -240,7 +240,7 @@ fn an_unreachable_receiver_fails_immediately() {
 fn a_receiver_with_a_higher_vote_rejects_the_snapshot() {
     run(async {
         let mut node = sender().await;
-        let member = Member::new(receiver(), TIMEOUTS, 4, &[]);
+        let member = TestMember::new(receiver(), TIMEOUTS, 4, &[]);
         let addr = serve_member(&member).await;
         assert_eq!(
             send(&mut node, &addr, unlimited(TIMEOUTS)).await,
@@ -263,7 +263,7 @@ async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 /// Starts a transfer, and cancels it after some chunks.
-async fn abandon(node: &mut Storage, member: &Arc<Member>, addr: &str) {
+async fn abandon(node: &mut Storage, member: &Arc<TestMember>, addr: &str) {
     let begun = member.connections.load(Ordering::Relaxed);
     let some_arrived = || matches!(member.arrived.lock().get(&begun), Some(chunks) if chunks.len() > 3);
     let limits = TransferLimits::new(4 << 20, TIMEOUTS, CatchUpLimiter::new());
@@ -281,7 +281,7 @@ fn an_abandoned_transfer_is_removed_after_the_idle_timeout() {
             ..TIMEOUTS
         };
         let mut node = sender().await;
-        let member = Member::new(receiver(), timeouts, 3, &[]);
+        let member = TestMember::new(receiver(), timeouts, 3, &[]);
         let addr = serve_member(&member).await;
         abandon(&mut node, &member, &addr).await;
         assert_eq!(member.store.super_version().index().state().applied, None);
@@ -293,7 +293,7 @@ fn an_abandoned_transfer_is_removed_after_the_idle_timeout() {
 fn a_new_transfer_replaces_an_abandoned_one() {
     run(async {
         let mut node = sender().await;
-        let member = Member::new(receiver(), TIMEOUTS, 3, &[]);
+        let member = TestMember::new(receiver(), TIMEOUTS, 3, &[]);
         let addr = serve_member(&member).await;
         abandon(&mut node, &member, &addr).await;
         send(&mut node, &addr, unlimited(TIMEOUTS)).await.unwrap();
@@ -366,7 +366,7 @@ fn the_sender_never_exceeds_the_window() {
 fn the_rate_limit_is_respected() {
     run(async {
         let mut node = sender().await;
-        let member = Member::new(receiver(), TIMEOUTS, 3, &[]);
+        let member = TestMember::new(receiver(), TIMEOUTS, 3, &[]);
         let addr = serve_member(&member).await;
         let rate = 60 << 20;
         let started = std::time::Instant::now();
@@ -400,7 +400,7 @@ fn corrupt_records_are_never_sent() {
         let file = log.join(format!("{:016x}.log", at.segment.get()));
         assert!(node.fs.exists(&file).unwrap(), "{file:?}");
         assert!(node.fs.flip_bit(&file, at.offset + 1000, 3));
-        let member = Member::new(receiver(), TIMEOUTS, 3, &[]);
+        let member = TestMember::new(receiver(), TIMEOUTS, 3, &[]);
         let addr = serve_member(&member).await;
         let error = send(&mut node, &addr, unlimited(TIMEOUTS)).await.unwrap_err();
         assert!(

@@ -7,11 +7,11 @@ use nezha_api::codec::{AnyMessage, Decode};
 use nezha_store::system::auth::Need;
 use prost::Message;
 
-use super::methods::{Access, Method, Row};
+use super::methods::{Access, Method, MethodRules};
 
 /// A [`Method`] with any type of request. Its functions panic if a request has another type.
 pub trait AnyMethod: Sync {
-    fn row(&self) -> &Row;
+    fn row(&self) -> &MethodRules;
     fn decoder(&self) -> Decode;
     fn needs(&self, request: &dyn Any) -> Vec<Need>;
     fn access(&self, request: &dyn Any) -> Access;
@@ -59,7 +59,7 @@ fn typed<Q: 'static>(request: &dyn Any) -> &Q {
 }
 
 impl<Q: RequestMessage> AnyMethod for Method<Q> {
-    fn row(&self) -> &Row {
+    fn row(&self) -> &MethodRules {
         &self.row
     }
 

@@ -30,7 +30,7 @@ macro_rules! methods {
     ($($name:ident($request:ty): [$($path:literal),+] $(json [$($json:literal),+])?,
         $ports:ident, $size:ident, $needs:expr, $access:expr $(, shared if $shared:expr)?;)*) => {
         $(pub static $name: Method<$request> = Method {
-            row: Row {
+            row: MethodRules {
                 paths: &[$($path),+],
                 json_paths: &[$($($json),+)?],
                 ports: $ports,
@@ -42,7 +42,7 @@ macro_rules! methods {
         };)*
 
         /// The rows of all methods.
-        pub static ROWS: &[&Row] = &[$(&$name.row),*];
+        pub static ROWS: &[&MethodRules] = &[$(&$name.row),*];
     };
 }
 
@@ -326,7 +326,7 @@ fn txn_shares_stream(txn: &etcd::TxnRequest) -> bool {
 /// A method whose requests have the type `Q`.
 pub struct Method<Q> {
     /// The columns that do not depend on the request.
-    pub row: Row,
+    pub row: MethodRules,
     /// Returns the permissions that a request needs.
     pub needs: fn(&Q) -> Vec<Need>,
     /// Returns where a request runs.
@@ -337,7 +337,7 @@ pub struct Method<Q> {
 }
 
 /// The rules for one method.
-pub struct Row {
+pub struct MethodRules {
     /// Its gRPC paths, at most one for each API.
     pub paths: &'static [&'static str],
     /// Its paths in the JSON gateway, without the prefix `/v3/`.
@@ -348,9 +348,9 @@ pub struct Row {
     pub size: Size,
 }
 
-impl Row {
+impl MethodRules {
     /// Returns the row with this gRPC path.
-    pub fn find(path: &str) -> Option<&'static Row> {
+    pub fn find(path: &str) -> Option<&'static MethodRules> {
         ROWS.iter().copied().find(|row| row.paths.contains(&path))
     }
 

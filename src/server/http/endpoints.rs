@@ -40,7 +40,7 @@ pub struct HttpEndpoints {
 }
 
 /// The member, or why it has not started.
-type Member<'a> = Result<&'a MaintenanceHandler, &'static str>;
+type Started<'a> = Result<&'a MaintenanceHandler, &'static str>;
 
 impl HttpEndpoints {
     /// Creates the endpoints of a node that is starting.
@@ -72,7 +72,7 @@ fn is_local(path: &str, query: &str) -> bool {
     }
 }
 
-async fn respond(member: Member<'_>, path: &str, query: &str) -> Response<Body> {
+async fn respond(member: Started<'_>, path: &str, query: &str) -> Response<Body> {
     let is_included = |name: &str| !has_parameter(query, &format!("exclude={name}"));
     let is_local = is_local(path, query);
     match path {
@@ -130,7 +130,7 @@ async fn respond(member: Member<'_>, path: &str, query: &str) -> Response<Body> 
     }
 }
 
-fn non_learner(member: Member<'_>) -> HealthCheck {
+fn non_learner(member: Started<'_>) -> HealthCheck {
     let problem = match member {
         Ok(member) if !member.is_learner() => "",
         Ok(_) => "this member is a learner",
@@ -140,7 +140,7 @@ fn non_learner(member: Member<'_>) -> HealthCheck {
 }
 
 /// Runs the checks of a member. With `is_local`, runs only those that need no majority.
-async fn checks(member: Member<'_>, is_local: bool) -> Vec<HealthCheck> {
+async fn checks(member: Started<'_>, is_local: bool) -> Vec<HealthCheck> {
     match member {
         Ok(member) if is_local => member.local_checks(),
         Ok(member) => member.checks().await,

@@ -13,13 +13,13 @@ const SIZE_MAX: u64 = 100;
 
 /// Reads the desired number of members.
 pub struct ClusterSize {
-    source: Source,
+    source: SizeReader,
     prefix: String,
     /// Names in `--initial-cluster`.
     initial: Vec<String>,
 }
 
-enum Source {
+enum SizeReader {
     StatefulSet(KubernetesApi, String),
     File(PathBuf),
 }
@@ -36,8 +36,8 @@ impl ClusterSize {
             return Ok(None);
         };
         let source = match source {
-            SizeSource::StatefulSet(name) => Source::StatefulSet(KubernetesApi::in_pod()?, name.clone()),
-            SizeSource::File(path) => Source::File(path.clone()),
+            SizeSource::StatefulSet(name) => SizeReader::StatefulSet(KubernetesApi::in_pod()?, name.clone()),
+            SizeSource::File(path) => SizeReader::File(path.clone()),
         };
         Ok(Some(Self {
             source,
@@ -49,8 +49,10 @@ impl ClusterSize {
     /// Reads the current size. Errors: the source is unreadable, or has no valid size.
     pub async fn read(&self) -> Result<u64, String> {
         let size = match &self.source {
-            Source::StatefulSet(api, name) => api.replicas(name).await.map_err(|error| error.to_string())?,
-            Source::File(path) => {
+            SizeReader::StatefulSet(api, name) => {
+                api.replicas(name).await.map_err(|error| error.to_string())?
+            }
+            SizeReader::File(path) => {
                 let text = tokio::fs::read_to_string(path)
                     .await
                     .map_err(|error| error.to_string());
@@ -92,7 +94,7 @@ mod tests {
 
     fn with_file(path: PathBuf) -> ClusterSize {
         ClusterSize {
-            source: Source::File(path),
+            source: SizeReader::File(path),
             prefix: "a-b".into(),
             initial: ["a-b-0", "a-b-1", "a-b-7"].map(String::from).into(),
         }

@@ -24,7 +24,7 @@ use tonic::body::Body;
 
 use super::UNCOUNTED_BYTES_MAX;
 use super::accountant::{Account, Permit};
-use super::client::{Client, Count, Counted};
+use super::connection::{Connection, Count, Counted};
 use super::ledger::Purpose;
 use super::limits::{Limit, Slot};
 use crate::platform::Mutex;
@@ -55,7 +55,7 @@ fn is_cheap_txn(bytes: usize, received: &[u8]) -> bool {
 
 /// Waits until a stream of `client` may inflate a message. Only one stream does so in each round of the
 /// scheduler, so that they cannot keep Raft from running.
-fn pace_inflation(client: Arc<Client>) -> JoinHandle<()> {
+fn pace_inflation(client: Arc<Connection>) -> JoinHandle<()> {
     static INFLATING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
     // In a task, because a stream that is not polled would keep the locks.
     tokio::spawn(async move {

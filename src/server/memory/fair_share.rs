@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::client::{Client, ClientId, Count};
+use super::connection::{ClientId, Connection, Count};
 
 /// Minimum time between two rounds.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
@@ -84,7 +84,7 @@ pub fn max_min_share(mut held: Vec<u64>, mut budget: u64) -> u64 {
 
 /// Returns the users that hold more than their share of `budget`. The connections without a user count as one
 /// user.
-pub fn users_above_share(clients: &[Arc<Client>], budget: u64) -> BTreeSet<u64> {
+pub fn users_above_share(clients: &[Arc<Connection>], budget: u64) -> BTreeSet<u64> {
     let mut held = BTreeMap::new();
     for client in clients {
         *held.entry(client.user()).or_insert(0) += client.get(Count::Memory);
@@ -97,7 +97,7 @@ pub fn users_above_share(clients: &[Arc<Client>], budget: u64) -> BTreeSet<u64> 
 }
 
 /// Returns the connections with the most buffers, so that the others have at most `bytes_max`.
-pub fn flooding(mut clients: Vec<Arc<Client>>, bytes_max: u64) -> Vec<Arc<Client>> {
+pub fn flooding(mut clients: Vec<Arc<Connection>>, bytes_max: u64) -> Vec<Arc<Connection>> {
     clients.sort_by_cached_key(|client| client.get(Count::Buffered));
     let mut bytes = 0;
     clients.retain(|client| {
@@ -135,7 +135,7 @@ pub struct Shortage {
     pub is_moving: bool,
 }
 
-struct Progress {
+struct MessageProgress {
     bytes: u64,
     held: u64,
     /// When it last made progress, or had no unfinished message.
@@ -144,13 +144,13 @@ struct Progress {
 
 /// The rounds of the current shortage.
 #[derive(Default)]
-pub struct Rounds {
+pub struct ShortageRounds {
     /// Times of the first and of the last round.
     times: Option<(Instant, Instant)>,
-    progress: BTreeMap<ClientId, Progress>,
+    progress: BTreeMap<ClientId, MessageProgress>,
 }
 
-impl Rounds {
+impl ShortageRounds {
     pub fn is_due(&self, now: Instant) -> bool {
         self.times.is_none_or(|(_, last)| now >= last + ROUND_INTERVAL)
     }
@@ -159,9 +159,9 @@ impl Rounds {
     pub fn run(
         &mut self,
         now: Instant,
-        clients: Vec<Arc<Client>>,
+        clients: Vec<Arc<Connection>>,
         shortage: &Shortage,
-    ) -> Vec<(Arc<Client>, Cause)> {
+    ) -> Vec<(Arc<Connection>, Cause)> {
         let mut before = std::mem::take(&mut self.progress);
         let (first, last) = self
             .times
@@ -190,7 +190,8 @@ impl Rounds {
             let unchanged = before.as_ref().filter(|before| owes && before.bytes == bytes);
             let at = unchanged.map_or(now, |before| before.at);
             let held = client.get(Count::Memory);
-            self.progress.insert(client.id, Progress { bytes, held, at });
+            self.progress
+                .insert(client.id, MessageProgress { bytes, held, at });
             // The rate of a new connection is not known yet.
             let Some(before) = before else { continue };
             // No connection is cut off for its own calls.

@@ -11,7 +11,7 @@
 
 mod accountant;
 pub mod admission;
-mod client;
+mod connection;
 mod fair_share;
 mod ledger;
 mod limits;
@@ -19,7 +19,7 @@ pub mod response_body;
 pub mod response_writer;
 
 pub use accountant::{Account, Accountant, CONNECTION_BYTES, Permit, SCAN_THREADS_MAX, SHARE_BYTES_MIN};
-pub use client::{Client, ClientId, Count, Counted, host_of};
+pub use connection::{ClientId, Connection, Count, Counted, host_of};
 pub use fair_share::Cause;
 pub use ledger::Purpose;
 pub use limits::{Limit, Limits, Slot};

@@ -16,7 +16,7 @@ use tonic::codegen::http::{HeaderMap, Response};
 
 use super::accountant::{Account, Permit};
 use super::admission::RESPONSE_WINDOW_BYTES;
-use super::client::Count;
+use super::connection::Count;
 use super::ledger::Purpose;
 
 /// Memory of a call before its admission, without its headers, in bytes.

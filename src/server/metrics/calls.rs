@@ -16,7 +16,7 @@ use crate::metrics::{CALL_SECONDS, CALLS_HANDLED, CALLS_STARTED};
 const UNTIMED: [&str; 6] = ["Lock", "Campaign", "Compact", "Defragment", "Hash", "HashKV"];
 
 /// All methods of the client API by path, so that clients cannot create metrics.
-static METHODS: LazyLock<HashMap<String, Method>> = LazyLock::new(|| {
+static METHODS: LazyLock<HashMap<String, MethodMetrics>> = LazyLock::new(|| {
     let files = FileDescriptorSet::decode(nezha_api::FILE_DESCRIPTOR_SET).unwrap_or_default();
     let mut methods = HashMap::new();
     for file in &files.file {
@@ -30,7 +30,7 @@ static METHODS: LazyLock<HashMap<String, Method>> = LazyLock::new(|| {
                     (true, true) => "bidi_stream",
                 };
                 let path = format!("/{service_name}/{}", method.name());
-                methods.insert(path, Method::new([kind, &service_name, method.name()]));
+                methods.insert(path, MethodMetrics::new([kind, &service_name, method.name()]));
             }
         }
     }
@@ -38,7 +38,7 @@ static METHODS: LazyLock<HashMap<String, Method>> = LazyLock::new(|| {
 });
 
 /// Metrics of one method.
-struct Method {
+struct MethodMetrics {
     /// Type, service and name.
     labels: [String; 3],
     started: IntCounter,
@@ -46,7 +46,7 @@ struct Method {
     seconds: Option<Histogram>,
 }
 
-impl Method {
+impl MethodMetrics {
     fn new(labels: [&str; 3]) -> Self {
         let [kind, service, name] = labels;
         Self {
@@ -76,7 +76,7 @@ pub fn durations(path: &str) -> Option<Histogram> {
 /// A call in progress. If it is dropped before [`CallMetrics::finish`], the client has cancelled it.
 pub struct CallMetrics {
     /// `None` for an unknown method, and after the end of the call.
-    method: Option<&'static Method>,
+    method: Option<&'static MethodMetrics>,
     /// When its headers arrived.
     pub arrived: Instant,
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::memory::{Client, Count, host_of};
+use crate::memory::{Connection, Count, host_of};
 use crate::metrics::CLIENT_CUTOFFS;
 use crate::platform::{Mutex, isolate};
 
@@ -23,7 +23,7 @@ const ANONYMOUS_WEIGHT: usize = 16;
 #[derive(Default)]
 pub struct Activity {
     /// Set when its first bytes have arrived.
-    pub client: OnceLock<Arc<Client>>,
+    pub client: OnceLock<Arc<Connection>>,
     last_call: Mutex<Option<Instant>>,
     /// Whether a member of this cluster uses the connection. Other connections are replaced first.
     pub is_member: AtomicBool,
@@ -48,7 +48,7 @@ impl Activity {
     }
 }
 
-struct Connection {
+struct OpenConnection {
     from: SocketAddr,
     accepted: Instant,
     activity: Arc<Activity>,
@@ -56,13 +56,13 @@ struct Connection {
 }
 
 /// The open connections of a port, by their order of arrival.
-pub struct Connections {
-    open: Arc<Mutex<BTreeMap<u64, Connection>>>,
+pub struct OpenConnections {
+    open: Arc<Mutex<BTreeMap<u64, OpenConnection>>>,
     accepted: u64,
     max: usize,
 }
 
-impl Connections {
+impl OpenConnections {
     pub fn new(max: usize) -> Self {
         Self {
             open: Arc::default(),
@@ -96,7 +96,7 @@ impl Connections {
         });
         open.insert(
             number,
-            Connection {
+            OpenConnection {
                 from,
                 accepted: Instant::now(),
                 activity,
@@ -108,7 +108,7 @@ impl Connections {
     /// Removes a connection if the limit is reached, from the user and then the address with the most
     /// connections: the oldest idle one, or else the newest one that is not new. If many are new, takes the
     /// oldest of them instead.
-    fn take_replaced(&self) -> Option<Connection> {
+    fn take_replaced(&self) -> Option<OpenConnection> {
         let mut open = self.open.lock();
         if open.len() < self.max {
             return None;
@@ -120,9 +120,9 @@ impl Connections {
             *by_user.entry(user).or_default() += if user == 0 { ANONYMOUS_WEIGHT } else { 1 };
             *by_address.entry(host_of(connection.from)).or_default() += 1;
         }
-        let is_new = |connection: &Connection| now < connection.accepted + IDLE_AFTER;
+        let is_new = |connection: &OpenConnection| now < connection.accepted + IDLE_AFTER;
         // A flood of connections with one call each spares new ones with several calls, and vice versa.
-        let kind = |connection: &Connection| usize::from(connection.activity.get(Count::Calls) > 1);
+        let kind = |connection: &OpenConnection| usize::from(connection.activity.get(Count::Calls) > 1);
         let mut new_by_kind = [0; 2];
         for connection in open.values().filter(|connection| is_new(connection)) {
             new_by_kind[kind(connection)] += 1;
@@ -171,7 +171,7 @@ mod tests {
     use crate::memory::Account;
 
     /// Adds a connection from 10.0.0.`host`, and returns the numbers of the open ones.
-    async fn add(connections: &mut Connections, host: u8, act: impl FnOnce(&Activity)) -> Vec<u64> {
+    async fn add(connections: &mut OpenConnections, host: u8, act: impl FnOnce(&Activity)) -> Vec<u64> {
         let activity = Arc::default();
         act(&activity);
         let from = SocketAddr::from(([10, 0, 0, host], 1));
@@ -182,7 +182,7 @@ mod tests {
     /// Regression: a user with many addresses replaced the connections of another user.
     #[tokio::test(start_paused = true)]
     async fn the_user_with_the_most_connections_loses_one() {
-        let mut all = Connections::new(5);
+        let mut all = OpenConnections::new(5);
         for (host, user) in [(1, 2), (1, 2), (2, 3), (3, 3), (4, 3)] {
             let client = Arc::clone(&Account::internal());
             client.user_id.store(user, Ordering::Relaxed);
@@ -195,7 +195,7 @@ mod tests {
     /// Regression: next to leaked connections with a watch each, a busy client lost each new connection.
     #[tokio::test(start_paused = true)]
     async fn a_connection_that_only_waits_is_replaced_before_a_busy_one() {
-        let (mut all, leaked) = (Connections::new(2), Account::internal());
+        let (mut all, leaked) = (OpenConnections::new(2), Account::internal());
         let _watch = leaked.count(Count::OpenCalls, 1);
         add(&mut all, 1, |activity| {
             activity.client.set(Arc::clone(&leaked)).unwrap()
@@ -209,7 +209,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_new_connection_replaces_an_idle_one_and_spares_members_probes_and_other_addresses() {
-        let mut all = Connections::new(5);
+        let mut all = OpenConnections::new(5);
         add(&mut all, 2, |activity| {
             activity.is_member.store(true, Ordering::Relaxed)
         })

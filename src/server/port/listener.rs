@@ -15,7 +15,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
 use super::connection::{CLOSE_WAIT, PortService, ServedConnection};
-use super::connection_limit::{Activity, Connections};
+use super::connection_limit::{Activity, OpenConnections};
 use super::limits::PortLimits;
 use super::{http2, socket};
 use crate::config::TlsMode;
@@ -62,7 +62,8 @@ impl PortServer {
                 move |mut listener| async move { Some(((accept(&mut listener).await, mode), listener)) };
             incoming.push(stream::unfold(listener, next).boxed());
         }
-        let (mut connections, mut stopped) = (Connections::new(self.limits.connections_max), stop.clone());
+        let (mut connections, mut stopped) =
+            (OpenConnections::new(self.limits.connections_max), stop.clone());
         loop {
             let ((stream, from), mode) = tokio::select! {
                 biased;

@@ -21,7 +21,7 @@ const PREFACE_BYTES: usize = 24;
 const PREFACE_START: [u8; 4] = *b"PRI ";
 
 /// A connection that ends if it makes no progress.
-pub type Socket = ProgressTimeout<Throttled, Traffic>;
+pub type Socket = ProgressTimeout<Throttled, CountedSocket>;
 
 /// Lets the server limit the reads of the library, and see whether its writes wait.
 #[derive(Default)]
@@ -42,7 +42,7 @@ pub async fn open(mut stream: Box<dyn Io>, port: &str) -> io::Result<(Socket, Ar
         is_http2: start == PREFACE_START,
         ..SocketState::default()
     });
-    let traffic = Traffic {
+    let traffic = CountedSocket {
         is_client: port == CLIENT_PORT.port,
         is_peer: port == PEER_PORT.port,
         is_http2: state.is_http2,
@@ -140,14 +140,14 @@ impl AsyncWrite for Throttled {
 
 /// Counts the bytes of a connection, and changes the requests of a client so that the HTTP/2 library
 /// accepts them.
-pub struct Traffic {
+pub struct CountedSocket {
     is_client: bool,
     is_peer: bool,
     is_http2: bool,
     authority: AuthorityFilter,
 }
 
-impl Interceptor for Traffic {
+impl Interceptor for CountedSocket {
     fn received(&mut self, data: &mut [u8]) {
         if self.is_client {
             CLIENT_RECEIVED_BYTES.inc_by(data.len() as u64);

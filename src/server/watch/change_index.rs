@@ -36,7 +36,7 @@ struct IndexedChange {
 }
 
 #[derive(Default)]
-struct Span {
+struct RevisionBlock {
     first: u64,
     last: u64,
     /// Spans are evicted in this order.
@@ -49,7 +49,7 @@ struct Span {
     lacks_deletes: bool,
 }
 
-impl Span {
+impl RevisionBlock {
     fn bytes(&self) -> usize {
         SPAN_OVERHEAD_BYTES + self.keys.len() + size_of_val(&self.changes[..])
     }
@@ -90,11 +90,11 @@ impl Span {
     }
 
     /// Merges two adjacent spans.
-    fn merge(&self, other: &Span) -> Span {
-        let mut merged = Span {
+    fn merge(&self, other: &RevisionBlock) -> RevisionBlock {
+        let mut merged = RevisionBlock {
             first: self.first.min(other.first),
             last: self.last.max(other.last),
-            ..Span::default()
+            ..RevisionBlock::default()
         };
         for span in [self, other] {
             for change in &span.changes {
@@ -123,9 +123,9 @@ impl Span {
 }
 
 #[derive(Default)]
-struct State {
+struct ChangeIndexState {
     /// By first revision. They do not overlap.
-    spans: BTreeMap<u64, Arc<Span>>,
+    spans: BTreeMap<u64, Arc<RevisionBlock>>,
     /// First revision of each span, by its number.
     ages: BTreeMap<u64, u64>,
     bytes: usize,
@@ -138,8 +138,8 @@ struct State {
     is_building: bool,
 }
 
-impl State {
-    fn span(&self, revision: u64) -> Option<&Arc<Span>> {
+impl ChangeIndexState {
+    fn span(&self, revision: u64) -> Option<&Arc<RevisionBlock>> {
         let (_, span) = self.spans.range(..=revision).next_back()?;
         (revision <= span.last).then_some(span)
     }
@@ -158,7 +158,7 @@ pub(super) struct ChangeIndex {
     cache: Arc<RwLock<EventCache>>,
     /// A single span may be larger, because it ends only between two revisions.
     bytes_max: usize,
-    state: Mutex<State>,
+    state: Mutex<ChangeIndexState>,
 }
 
 impl ChangeIndex {
@@ -247,7 +247,7 @@ impl ChangeIndex {
     }
 
     /// Wakes the watchers whose span exists, and returns an empty span for one of the others.
-    fn next_span(&self) -> Option<(Span, oneshot::Sender<IndexError>)> {
+    fn next_span(&self) -> Option<(RevisionBlock, oneshot::Sender<IndexError>)> {
         let mut state = self.state.lock();
         let mut waiting = std::mem::take(&mut state.waiting);
         waiting.retain(|(revision, waiter)| !waiter.is_closed() && state.span(*revision).is_none());
@@ -258,16 +258,16 @@ impl ChangeIndex {
         (state.waiting, state.is_building) = (waiting, chosen.is_some());
         let (first, waiter) = chosen?;
         let next = state.spans.range(first..).next();
-        let span = Span {
+        let span = RevisionBlock {
             first,
             last: next.map_or(state.published, |(next, _)| next - 1),
-            ..Span::default()
+            ..RevisionBlock::default()
         };
         Some((span, waiter))
     }
 
     /// Adds changes to an empty span until it is full. Returns false if its first revision is compacted.
-    fn fill(&self, span: &mut Span) -> Result<bool, IndexError> {
+    fn fill(&self, span: &mut RevisionBlock) -> Result<bool, IndexError> {
         let bytes_max = self.bytes_max / SPANS;
         let cache = self.cache.read();
         if let Some(events) = cache.events_from(span.first) {
@@ -306,9 +306,9 @@ impl ChangeIndex {
         })?
     }
 
-    fn insert(&self, mut span: Span) {
+    fn insert(&self, mut span: RevisionBlock) {
         // Merges small spans of similar size, so that their number is logarithmic.
-        let small_neighbour = |span: &Span| {
+        let small_neighbour = |span: &RevisionBlock| {
             let state = self.state.lock();
             let bytes_max = (2 * span.bytes()).min((self.bytes_max / SPANS).saturating_sub(span.bytes()));
             let neighbours = [state.span(span.first - 1), state.span(span.last + 1)];

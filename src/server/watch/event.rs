@@ -50,12 +50,12 @@ impl From<IndexError> for ReadError {
 /// The SuperVersion in which the value locations of an event are valid. It is not pinned: a slow client would
 /// keep obsolete files.
 #[derive(Clone)]
-pub(super) struct Origin {
+pub(super) struct EventFiles {
     super_version: Weak<SuperVersion>,
     store_number: u64,
 }
 
-impl Origin {
+impl EventFiles {
     pub(super) fn of(super_version: &Arc<SuperVersion>) -> Self {
         Self {
             super_version: Arc::downgrade(super_version),
@@ -71,7 +71,7 @@ impl Origin {
 /// A change, as watches receive it.
 pub(super) struct Event {
     pub(super) change: Change,
-    origin: Origin,
+    origin: EventFiles,
     /// Whether `parts` keeps the encoding for other watches.
     is_shared: bool,
     /// The encoded fields `type` and `kv`, and the encoded field `prev_kv`.
@@ -79,7 +79,7 @@ pub(super) struct Event {
 }
 
 impl Event {
-    pub(super) fn new(change: Change, origin: &Origin, is_shared: bool) -> Self {
+    pub(super) fn new(change: Change, origin: &EventFiles, is_shared: bool) -> Self {
         Self {
             change,
             origin: origin.clone(),
@@ -206,14 +206,14 @@ impl EncodedEvent {
 /// Runs one kind of blocking reads for all watches. A group of watchers gets at most half of the threads, so
 /// that its reads do not block those of other groups.
 #[derive(Clone)]
-pub(super) struct Readers {
+pub(super) struct WatchReaders {
     store: Arc<Store>,
     slots: Arc<Semaphore>,
     group_slots: Arc<[Semaphore; GROUPS]>,
     group: usize,
 }
 
-impl Readers {
+impl WatchReaders {
     pub(super) fn new(store: Arc<Store>, threads: usize) -> Self {
         Self {
             store,
@@ -270,7 +270,7 @@ impl Readers {
         self.run(move |super_version| {
             // The pinned SuperVersion keeps each segment that still has live bytes (I5).
             let live_bytes = LazyCell::new(|| super_version.index().live_bytes());
-            let exists = |origin: &Origin, segment| {
+            let exists = |origin: &EventFiles, segment| {
                 origin.is(super_version)
                     || origin.store_number == super_version.number() && live_bytes.contains_key(&segment)
             };
@@ -300,7 +300,7 @@ pub struct EventReader {
     pub memory_bytes: usize,
     /// Whether the events come from the cache. All watches of their revision then share this memory.
     pub is_cached: bool,
-    readers: Arc<Readers>,
+    readers: Arc<WatchReaders>,
     prev_kv: bool,
     first: Vec<EncodedEvent>,
     rest: VecDeque<Arc<Event>>,
@@ -310,7 +310,7 @@ impl EventReader {
     /// Reads the first piece of `events`, which are not empty. A large event from the history is read later,
     /// when the caller has memory for it.
     pub(super) async fn open(
-        readers: &Arc<Readers>,
+        readers: &Arc<WatchReaders>,
         events: Vec<Arc<Event>>,
         prev_kv: bool,
         is_cached: bool,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::WatchId;
-use super::event::{Event, Origin};
+use super::event::{Event, EventFiles};
 use super::range_index::KeyRange;
 use super::selection::{Selection, Watch};
 use crate::metrics::WATCH_HISTORY_READS;
@@ -48,7 +48,7 @@ impl Page {
         seeks: impl Fn(&PageRequest) -> Seeks,
     ) -> Result<Page, IndexError> {
         WATCH_HISTORY_READS.inc();
-        let (view, origin) = (super_version.index().view()?, Origin::of(super_version));
+        let (view, origin) = (super_version.index().view()?, EventFiles::of(super_version));
         let (mut page, mut reader, mut count) = (Page::default(), HistoryReader::new(&*view), 0);
         while let Some(request) = requests.pop_front_if(|_| count < EVENTS_MAX) {
             if request.revisions[0] < view.state().oldest_changes() {

@@ -12,7 +12,7 @@ use tokio::sync::{Notify, watch};
 use super::WatchId;
 use super::cache::EventCache;
 use super::change_index::ChangeIndex;
-use super::event::{Event, Origin, Readers};
+use super::event::{Event, EventFiles, WatchReaders};
 use super::range_index::{KeyRange, RangeIndex};
 use super::selection::Watch;
 use crate::metrics::{WATCH_EVENTS, WATCH_HISTORY_READS, WATCH_STREAMS, WATCHES};
@@ -40,8 +40,8 @@ pub struct Hub {
     /// Receives the events of a revision before it is published.
     pub(super) cache: Arc<RwLock<EventCache>>,
     pub(super) change_index: Arc<ChangeIndex>,
-    pub(super) value_readers: Readers,
-    pub(super) history_readers: Readers,
+    pub(super) value_readers: WatchReaders,
+    pub(super) history_readers: WatchReaders,
     registry: Mutex<Registry>,
     /// Whether apply is running without listing its changes, because there was no watcher when it started.
     pub(super) is_skipping_changes: watch::Sender<bool>,
@@ -140,8 +140,8 @@ impl Hub {
         let cache = Arc::new(RwLock::new(EventCache::new(published, cache_bytes)));
         Self {
             change_index: Arc::new(ChangeIndex::new(store.clone(), cache.clone(), change_index_bytes)),
-            value_readers: Readers::new(store.clone(), VALUE_READERS_MAX),
-            history_readers: Readers::new(store.clone(), HISTORY_READERS_MAX),
+            value_readers: WatchReaders::new(store.clone(), VALUE_READERS_MAX),
+            history_readers: WatchReaders::new(store.clone(), HISTORY_READERS_MAX),
             store,
             cache,
             registry: Mutex::new(Registry {
@@ -157,7 +157,7 @@ impl Hub {
 impl Applier for Hub {
     fn apply(&self, entries: Vec<Entry>, context: ApplyContext<'_>) -> Result<Vec<ApplyResult>, IndexError> {
         let store = &self.store;
-        let origin = Origin::of(&store.super_version());
+        let origin = EventFiles::of(&store.super_version());
         let has_watchers = {
             let registry = self.registry.lock();
             self.is_skipping_changes.send_replace(registry.inboxes.is_empty());
@@ -179,14 +179,14 @@ impl Applier for Hub {
     fn publish_snapshot(&self) {
         let super_version = self.store.super_version();
         let revision = super_version.index().revision();
-        self.publish(Vec::new(), &Origin::of(&super_version), revision);
+        self.publish(Vec::new(), &EventFiles::of(&super_version), revision);
     }
 }
 
 impl Hub {
     /// Publishes the revisions up to `revision`. Unless `changes` has all of them, every watch searches the
     /// history.
-    pub(super) fn publish(&self, changes: Vec<Change>, origin: &Origin, revision: u64) {
+    pub(super) fn publish(&self, changes: Vec<Change>, origin: &EventFiles, revision: u64) {
         let mut registry = self.registry.lock();
         let first = registry.publishing + 1;
         if revision < first {

@@ -54,9 +54,9 @@ impl KeyRange {
 /// A map from ranges to values: an interval tree, balanced as an AVL tree. Each operation takes logarithmic
 /// time, however the ranges overlap.
 #[derive(Default)]
-pub(super) struct RangeIndex<T>(Option<Box<Node<T>>>);
+pub(super) struct RangeIndex<T>(Option<Box<IntervalNode<T>>>);
 
-struct Node<T> {
+struct IntervalNode<T> {
     range: KeyRange,
     value: T,
     /// The lower and the higher ranges.
@@ -90,7 +90,7 @@ impl<T: Default> RangeIndex<T> {
     /// `change` returns true.
     pub(super) fn update(&mut self, range: &KeyRange, change: impl FnOnce(&mut T) -> bool) {
         let node = self.0.get_or_insert_with(|| {
-            Box::new(Node {
+            Box::new(IntervalNode {
                 range: range.clone(),
                 value: T::default(),
                 children: Default::default(),
@@ -113,7 +113,7 @@ impl<T: Default> RangeIndex<T> {
         node.rebalance();
     }
 
-    fn pop_first(&mut self) -> Option<Box<Node<T>>> {
+    fn pop_first(&mut self) -> Option<Box<IntervalNode<T>>> {
         let node = self.0.as_mut()?;
         let Some(first) = node.children[0].pop_first() else {
             let higher = node.children[1].0.take();
@@ -124,7 +124,7 @@ impl<T: Default> RangeIndex<T> {
     }
 }
 
-impl<T> Node<T> {
+impl<T> IntervalNode<T> {
     fn child_height(&self, side: usize) -> u8 {
         self.children[side].0.as_ref().map_or(0, |child| child.height)
     }

@@ -9,7 +9,7 @@ use tokio::sync::Notify;
 use tokio::task::consume_budget;
 
 use super::WatchId;
-use super::event::{EventReader, ReadError, Readers};
+use super::event::{EventReader, ReadError, WatchReaders};
 use super::history::{EVENTS_MAX, Page, PageRequest};
 use super::hub::{Hub, Notification, WatcherId};
 use super::selection::{Selection, Watch};
@@ -62,7 +62,7 @@ pub struct Watcher {
     hub: Arc<Hub>,
     id: WatcherId,
     changed: Arc<Notify>,
-    value_readers: Arc<Readers>,
+    value_readers: Arc<WatchReaders>,
     watches: BTreeMap<WatchId, WatchState>,
     /// Start revisions of all watches.
     starts: BTreeSet<(u64, WatchId)>,

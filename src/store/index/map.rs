@@ -19,11 +19,11 @@ use super::{
 /// It shares no code with [`super::RocksIndex`] except `store/apply/`, so that tests can compare the two.
 #[derive(Debug, Default, Clone)]
 pub struct MapIndex {
-    inner: Arc<Mutex<Inner>>,
+    inner: Arc<Mutex<MapState>>,
 }
 
 #[derive(Debug, Default)]
-struct Inner {
+struct MapState {
     current: Image,
     flushed: Image,
     /// Commits since the last flush.
@@ -158,7 +158,7 @@ impl MapIndex {
             image.apply(set.clone());
         }
         MapIndex {
-            inner: Arc::new(Mutex::new(Inner {
+            inner: Arc::new(Mutex::new(MapState {
                 current: image.clone(),
                 flushed: image,
                 unflushed: Vec::new(),
@@ -166,7 +166,7 @@ impl MapIndex {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, MapState> {
         self.inner.lock()
     }
 }

@@ -120,7 +120,7 @@ impl ValueReader {
         self.current.push(PendingRow {
             key,
             entry,
-            source: Source::Single,
+            source: RecordSource::Single,
         });
     }
 
@@ -203,11 +203,11 @@ impl ReadRun {
 struct PendingRow {
     key: Bytes,
     entry: IndexEntry,
-    source: Source,
+    source: RecordSource,
 }
 
 /// Source of the record of a row.
-enum Source {
+enum RecordSource {
     /// A read of its own, or the index entry.
     Single,
     /// The coalesced read with this number, which was not executed yet.
@@ -257,7 +257,7 @@ impl ReadBatch {
         let reads = coalesce(order.iter().map(|&i| span(i)));
         for (number, read) in reads.iter().enumerate() {
             for &i in &order[read.slots.clone()] {
-                slots[i].source = Source::Coalesced(number);
+                slots[i].source = RecordSource::Coalesced(number);
             }
         }
         ReadBatch {
@@ -315,13 +315,13 @@ impl ReadBatch {
             let slot = &mut self.slots[self.order[at] - self.popped];
             let (_, span) = slot.span().expect("the row has a coalesced read");
             let start = (span.start - read.span.start) as usize;
-            slot.source = Source::Read(bytes.slice(start..start + (span.end - span.start) as usize));
+            slot.source = RecordSource::Read(bytes.slice(start..start + (span.end - span.start) as usize));
         }
     }
 
     fn pop(&mut self, super_version: &SuperVersion, is_local: bool) -> Result<Option<ValueRow>, StoreError> {
         if let Some(PendingRow {
-            source: Source::Coalesced(number),
+            source: RecordSource::Coalesced(number),
             ..
         }) = self.slots.front()
         {
@@ -345,7 +345,9 @@ impl ReadBatch {
         };
         self.popped += 1;
         let record = match source {
-            Source::Read(record) if verify_record(&record, &key, entry.log_index).is_ok() => Some(record),
+            RecordSource::Read(record) if verify_record(&record, &key, entry.log_index).is_ok() => {
+                Some(record)
+            }
             // Inline values, single reads, and corrupt records: this read returns the error with file and
             // offset.
             _ => match super_version.read_record(&entry, &key) {
@@ -384,7 +386,7 @@ impl ReadBatch {
     /// Replaces a failed read by one read per record, so that only the corrupt records fail.
     fn split_read(&mut self, number: usize) {
         for at in self.reads[number].slots.clone() {
-            self.slots[self.order[at] - self.popped].source = Source::Single;
+            self.slots[self.order[at] - self.popped].source = RecordSource::Single;
         }
     }
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use nezha_api::v1::LogPosition;
 use nezha_vlog::encode_record;
 
-use super::format::{Change, FrameWriter, Item, KeyMeta, Row};
+use super::format::{ChangeRecord, FrameWriter, Item, KeyMeta, SystemRecord};
 use crate::error::StoreError;
 use crate::hash::{HashOptions, hash_view};
 use crate::history::HistoryReader;
@@ -134,7 +134,7 @@ struct Exporter<W> {
     frames: FrameWriter<W>,
     values: ValueReader,
     /// For each row in `values`, the change that has replaced it; `None` for a current key.
-    changes: VecDeque<Option<Change>>,
+    changes: VecDeque<Option<ChangeRecord>>,
 }
 
 impl<W: Write> Exporter<W> {
@@ -148,7 +148,7 @@ impl<W: Write> Exporter<W> {
                 value.into()
             };
             let (key, value) = (key.to_vec(), value.into_owned());
-            written = self.frames.write(&Item::Row(Row { key, value }), &[]);
+            written = self.frames.write(&Item::Row(SystemRecord { key, value }), &[]);
             until_error(&written)
         });
         scanned.map_err(failed).and(written)?;
@@ -160,7 +160,7 @@ impl<W: Write> Exporter<W> {
         scanned.map_err(failed).and(written)?;
         for past in HistoryReader::new(view).changes(0..u64::MAX) {
             let past = past.map_err(failed)?;
-            let change = Change {
+            let change = ChangeRecord {
                 revision: past.revision,
                 position: past.position,
                 time_ms: past.time_ms,
@@ -178,7 +178,7 @@ impl<W: Write> Exporter<W> {
         self.write_read_values()
     }
 
-    fn push(&mut self, key: Bytes, entry: IndexEntry, change: Option<Change>) -> io::Result<()> {
+    fn push(&mut self, key: Bytes, entry: IndexEntry, change: Option<ChangeRecord>) -> io::Result<()> {
         self.values.push(key, entry);
         self.changes.push_back(change);
         self.write_read_values()
@@ -189,7 +189,7 @@ impl<W: Write> Exporter<W> {
         while let Some(row) = self.values.pop().map_err(failed)? {
             let change = self.changes.pop_front().flatten();
             let record = match (&change, &row.record) {
-                (Some(Change { old: None, .. }), _) => Bytes::new(),
+                (Some(ChangeRecord { old: None, .. }), _) => Bytes::new(),
                 (_, Some(record)) => record.clone(),
                 (_, None) => encode_record(row.entry.log_index, &row.key, &row.value()),
             };

@@ -33,14 +33,14 @@ const FRAME_BYTES_MAX: usize = 128 << 20;
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub(super) enum Item {
     #[prost(message, tag = "1")]
-    State(State),
+    State(StateRecord),
     #[prost(message, tag = "2")]
-    Row(Row),
+    Row(SystemRecord),
     /// The record has the key and its value.
     #[prost(message, tag = "3")]
     Key(KeyMeta),
     #[prost(message, tag = "4")]
-    Change(Change),
+    Change(ChangeRecord),
     #[prost(message, tag = "5")]
     End(()),
 }
@@ -53,7 +53,7 @@ struct ItemMessage {
 
 /// The replicated fields of [`AppliedState`]. A log id is term, node and index, or empty.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct State {
+pub(super) struct StateRecord {
     #[prost(uint64, repeated, tag = "1")]
     applied: Vec<u64>,
     #[prost(uint64, tag = "2")]
@@ -70,10 +70,10 @@ pub(super) struct State {
     history: HistoryState,
 }
 
-impl From<&AppliedState> for State {
-    fn from(state: &AppliedState) -> State {
+impl From<&AppliedState> for StateRecord {
+    fn from(state: &AppliedState) -> StateRecord {
         let numbers = |id: Option<LogId>| id.map_or(Vec::new(), |id| vec![id.term, id.node, id.index]);
-        State {
+        StateRecord {
             applied: numbers(state.applied),
             revision: state.revision,
             membership_log_id: numbers(state.membership_log_id),
@@ -85,8 +85,8 @@ impl From<&AppliedState> for State {
     }
 }
 
-impl From<State> for AppliedState {
-    fn from(state: State) -> AppliedState {
+impl From<StateRecord> for AppliedState {
+    fn from(state: StateRecord) -> AppliedState {
         let log_id = |numbers: &[u64]| match *numbers {
             [term, node, index] => Some(LogId { term, node, index }),
             _ => None,
@@ -106,7 +106,7 @@ impl From<State> for AppliedState {
 
 /// A row of the system table.
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Row {
+pub(super) struct SystemRecord {
     #[prost(bytes = "vec", tag = "1")]
     pub(super) key: Vec<u8>,
     #[prost(bytes = "vec", tag = "2")]
@@ -139,7 +139,7 @@ impl From<&IndexEntry> for KeyMeta {
 
 /// A [`crate::history::PastChange`].
 #[derive(Clone, PartialEq, Message)]
-pub(super) struct Change {
+pub(super) struct ChangeRecord {
     #[prost(uint64, tag = "1")]
     pub(super) revision: u64,
     #[prost(uint32, tag = "2")]
@@ -207,15 +207,15 @@ impl<W: Write> FrameWriter<W> {
 
 /// Collects and verifies the frames of a snapshot, which arrives in pieces of any length. Memory: one frame.
 #[derive(Default)]
-pub(super) struct FrameReader {
+pub(super) struct SnapshotFrames {
     /// The part that `buffer` collects.
-    next: Part,
+    next: Expecting,
     buffer: Vec<u8>,
     checksum: Hasher,
 }
 
 #[derive(Clone, Copy, Default)]
-enum Part {
+enum Expecting {
     #[default]
     SnapshotStart,
     FrameStart,
@@ -225,7 +225,7 @@ enum Part {
     },
 }
 
-impl FrameReader {
+impl SnapshotFrames {
     /// Consumes `input` up to the end of the next frame, and returns item and record; `None` if it needs
     /// more.
     ///
@@ -233,8 +233,8 @@ impl FrameReader {
     pub(super) fn read(&mut self, input: &mut &[u8]) -> Result<Option<(Item, Bytes)>, String> {
         loop {
             let missing = match self.next {
-                Part::SnapshotStart | Part::FrameStart => START_BYTES,
-                Part::FrameRest { item_len, record_len } => item_len + record_len + CHECKSUM_BYTES,
+                Expecting::SnapshotStart | Expecting::FrameStart => START_BYTES,
+                Expecting::FrameRest { item_len, record_len } => item_len + record_len + CHECKSUM_BYTES,
             } - self.buffer.len();
             let taken;
             (taken, *input) = input.split_at(missing.min(input.len()));
@@ -244,9 +244,9 @@ impl FrameReader {
                 return Ok(None);
             }
             let mut part = Bytes::from(std::mem::take(&mut self.buffer));
-            match std::mem::replace(&mut self.next, Part::FrameStart) {
-                Part::SnapshotStart => check_start(&part)?,
-                Part::FrameStart => {
+            match std::mem::replace(&mut self.next, Expecting::FrameStart) {
+                Expecting::SnapshotStart => check_start(&part)?,
+                Expecting::FrameStart => {
                     // The lengths have their own checksum, because they decide how much is buffered.
                     self.verify(&part[..8], &[], &part[8..])?;
                     let (item_len, record_len) = (part.get_u32_le() as usize, part.get_u32_le() as usize);
@@ -254,9 +254,9 @@ impl FrameReader {
                     if len > FRAME_BYTES_MAX {
                         return Err(format!("frame too large: {len} bytes, limit {FRAME_BYTES_MAX}"));
                     }
-                    self.next = Part::FrameRest { item_len, record_len };
+                    self.next = Expecting::FrameRest { item_len, record_len };
                 }
-                Part::FrameRest { item_len, record_len } => {
+                Expecting::FrameRest { item_len, record_len } => {
                     let (item, record) = (part.split_to(item_len), part.split_to(record_len));
                     self.verify(&item, &record, &part)?;
                     return Ok(Some((decode_item(&item)?, record)));

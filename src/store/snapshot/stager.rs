@@ -1,4 +1,4 @@
-//! Builds the store of an imported snapshot, while the old store is still live.
+//! Builds the store of a received snapshot, while the old store is still live.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -25,7 +25,7 @@ use crate::{Store, StoreOptions, open_super_version, system};
 const BATCH_RELOCATIONS: usize = 8;
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
-/// Writes the files of a snapshot that is being imported.
+/// Writes the files of a snapshot that is being received.
 ///
 /// If it is dropped before [`SnapshotStager::finish`], [`Store::delete_obsolete_files`] deletes its files.
 ///

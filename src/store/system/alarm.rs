@@ -3,7 +3,7 @@
 use nezha_api::etcd::alarm_request::AlarmAction;
 use nezha_api::etcd::{AlarmMember, AlarmRequest, AlarmType};
 
-use super::row::{self, Row, SystemBatch};
+use super::row::{self, SystemBatch, SystemRow};
 use crate::index::{Index, IndexError};
 use crate::txn::{CommandError, Refusal};
 
@@ -18,7 +18,7 @@ pub struct Alarms {
     pub active: Vec<AlarmMember>,
 }
 
-impl Row for Alarms {
+impl SystemRow for Alarms {
     const TABLE: u8 = 1;
     const NAME: &str = "alarms";
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use nezha_api::log::BackupProgress;
 
-use super::row::{self, Row, SystemBatch};
+use super::row::{self, SystemBatch, SystemRow};
 use crate::index::{Index, IndexError};
 
 /// Maximum number of continuous backups for which the log is kept.
@@ -27,7 +27,7 @@ pub struct Backups {
     pub single_ms: u64,
 }
 
-impl Row for Backups {
+impl SystemRow for Backups {
     const TABLE: u8 = 7;
     const NAME: &str = "backups";
 

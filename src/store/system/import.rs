@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::row::{self, Row, SystemBatch};
+use super::row::{self, SystemBatch, SystemRow};
 use crate::index::{Index, IndexError, IndexView};
 
 /// One row with an empty key, which exists after the first import has begun.
@@ -27,7 +27,7 @@ pub struct ImportState {
     pub(crate) discarded_lease: i64,
 }
 
-impl Row for ImportState {
+impl SystemRow for ImportState {
     const TABLE: u8 = 8;
     const NAME: &str = "import";
 

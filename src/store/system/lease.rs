@@ -7,7 +7,7 @@ use bytes::Bytes;
 use nezha_api::log::{LeaseCheckpoint, LeaseGrant, LeaseRevoke};
 
 use super::alarm;
-use super::row::{self, Row, SystemBatch};
+use super::row::{self, SystemBatch, SystemRow};
 use crate::index::{Index, IndexError, IndexView};
 use crate::txn::{CommandError, Refusal};
 
@@ -40,7 +40,7 @@ pub struct Lease {
     pub writer_revision: u64,
 }
 
-impl Row for Lease {
+impl SystemRow for Lease {
     const TABLE: u8 = 2;
     const NAME: &str = "leases";
 
@@ -53,7 +53,7 @@ impl Row for Lease {
 #[derive(Clone, Copy, prost::Message)]
 pub(super) struct LeaseKey {}
 
-impl Row for LeaseKey {
+impl SystemRow for LeaseKey {
     const TABLE: u8 = 3;
     const NAME: &str = "lease-keys";
 

@@ -1,7 +1,7 @@
 //! The system table: all replicated state besides keys, history and the applied state.
 //!
 //! It is an ordered map from (table, key) to bytes. Index engines, apply's batch, snapshots and hashes treat
-//! its rows as opaque. A new kind of state needs one file in this folder, with a type that implements `Row`
+//! its rows as opaque. A new kind of state needs one file in this folder, with a type that implements `SystemRow`
 //! and the functions that apply its requests, and one line in `TABLES`.
 
 pub(crate) mod alarm;
@@ -19,7 +19,7 @@ pub use import::ImportState;
 pub use lease::Lease;
 pub use row::{RowText, SystemBatch};
 
-use row::{Row, invalid_row};
+use row::{SystemRow, invalid_row};
 
 /// Returns the text of a row from its key within the table and its value; `None` if it is invalid.
 type Describe = fn(&[u8], &[u8]) -> Option<RowText>;
@@ -36,7 +36,7 @@ const TABLES: [(u8, Describe); 8] = [
     table::<ImportState>(),
 ];
 
-const fn table<R: Row>() -> (u8, Describe) {
+const fn table<R: SystemRow>() -> (u8, Describe) {
     (R::TABLE, row::describe::<R>)
 }
 

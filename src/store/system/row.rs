@@ -12,7 +12,7 @@ use crate::index::{Index, IndexError, IndexView};
 
 /// The value of a row, as a protobuf message. Hashes compare its encoding, so it must not contain a hash map.
 /// A new table or field needs a new feature level.
-pub(crate) trait Row: Message + Default + fmt::Debug {
+pub(crate) trait SystemRow: Message + Default + fmt::Debug {
     /// Id of the table.
     const TABLE: u8;
     /// Name of the table, for `kvd check` and `kvd dump`.
@@ -40,7 +40,7 @@ impl fmt::Display for RowText {
     }
 }
 
-pub(super) fn describe<R: Row>(key: &[u8], value: &[u8]) -> Option<RowText> {
+pub(super) fn describe<R: SystemRow>(key: &[u8], value: &[u8]) -> Option<RowText> {
     // The decoder skips unknown fields, which then makes the row shorter.
     let row = R::decode(value)
         .ok()
@@ -57,7 +57,7 @@ pub(super) fn invalid_row(key: &[u8]) -> IndexError {
     IndexError::InvalidRow { key }
 }
 
-fn full_key<R: Row>(key: &[u8]) -> Vec<u8> {
+fn full_key<R: SystemRow>(key: &[u8]) -> Vec<u8> {
     [&[R::TABLE], key].concat()
 }
 
@@ -65,12 +65,12 @@ fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     nezha_api::prefix_range(prefix).1.into()
 }
 
-pub(super) fn decode<R: Row>(key: &[u8], value: &[u8]) -> Result<R, IndexError> {
+pub(super) fn decode<R: SystemRow>(key: &[u8], value: &[u8]) -> Result<R, IndexError> {
     R::decode(value).map_err(|_| invalid_row(key))
 }
 
 /// Returns the row with `key`. `read` is `system_row` of an index or of a view.
-pub(super) fn get<R: Row>(
+pub(super) fn get<R: SystemRow>(
     key: &[u8],
     read: impl FnOnce(&[u8]) -> Result<Option<Bytes>, IndexError>,
 ) -> Result<Option<R>, IndexError> {
@@ -80,7 +80,7 @@ pub(super) fn get<R: Row>(
 
 /// Returns the rows whose keys start with `prefix`, in ascending order. `convert` receives the rest of each
 /// key, and returns `None` if it is invalid.
-pub(super) fn list<R: Row, T>(
+pub(super) fn list<R: SystemRow, T>(
     view: &dyn IndexView,
     prefix: &[u8],
     convert: impl Fn(&[u8], R) -> Option<T>,
@@ -94,7 +94,7 @@ pub(super) fn list<R: Row, T>(
 }
 
 /// Visits the rows that [`list`] returns, until `visit` breaks, or returns `None` for an invalid key.
-pub(super) fn scan<R: Row>(
+pub(super) fn scan<R: SystemRow>(
     view: &dyn IndexView,
     prefix: &[u8],
     mut visit: impl FnMut(&[u8], R) -> Option<ControlFlow<()>>,
@@ -118,10 +118,10 @@ pub(super) fn scan<R: Row>(
 pub struct SystemBatch<'a> {
     index: &'a dyn Index,
     view: Option<Arc<dyn IndexView + 'a>>,
-    slots: BTreeMap<Vec<u8>, Slot>,
+    slots: BTreeMap<Vec<u8>, CachedRow>,
 }
 
-struct Slot {
+struct CachedRow {
     value: Option<Bytes>,
     is_changed: bool,
 }
@@ -142,7 +142,7 @@ impl<'a> SystemBatch<'a> {
     }
 
     /// Returns a row. Reads it from the index at most once.
-    pub(super) fn get<R: Row>(&mut self, key: &[u8]) -> Result<Option<R>, IndexError> {
+    pub(super) fn get<R: SystemRow>(&mut self, key: &[u8]) -> Result<Option<R>, IndexError> {
         get(key, |key| {
             if !self.slots.contains_key(key) {
                 let value = self
@@ -150,14 +150,14 @@ impl<'a> SystemBatch<'a> {
                     .as_ref()
                     .map_or_else(|| self.index.system_row(key), |view| view.system_row(key));
                 let (value, is_changed) = (value?, false);
-                self.slots.insert(key.to_vec(), Slot { value, is_changed });
+                self.slots.insert(key.to_vec(), CachedRow { value, is_changed });
             }
             Ok(self.slots[key].value.clone())
         })
     }
 
     /// Returns the first key that follows `prefix`, from `start` up to but excluding `end`.
-    pub(super) fn first_key<R: Row>(
+    pub(super) fn first_key<R: SystemRow>(
         &mut self,
         prefix: &[u8],
         start: &[u8],
@@ -181,9 +181,10 @@ impl<'a> SystemBatch<'a> {
     }
 
     /// Writes a row; `None` deletes it.
-    pub(super) fn set<R: Row>(&mut self, key: &[u8], row: Option<R>) {
+    pub(super) fn set<R: SystemRow>(&mut self, key: &[u8], row: Option<R>) {
         let (value, is_changed) = (row.map(|row| row.encode_to_vec().into()), true);
-        self.slots.insert(full_key::<R>(key), Slot { value, is_changed });
+        self.slots
+            .insert(full_key::<R>(key), CachedRow { value, is_changed });
     }
 
     /// Returns the changed rows, for [`crate::index::WriteSet`].

@@ -30,6 +30,7 @@ fn filled(fs: &CrashFs) -> Fixture {
     for n in 0..60 {
         node.put(&key(n), &[n as u8; VALUE_BYTES]);
     }
+    node.apply();
     node.purge();
     node
 }
@@ -138,6 +139,7 @@ fn gc_job_quarantines_a_corrupt_segment() {
     for n in 0..60 {
         node.put(&key(n), &[n as u8; VALUE_BYTES]);
     }
+    node.apply();
     node.purge();
     let last = stat(&node, segment);
     assert_eq!((last.live_bytes, last.eligible), (0, true));
@@ -165,6 +167,7 @@ fn corrupt_key_stops_gc_only_if_its_record_is_live() {
     node = filled(&fs);
     flip_at(&fs, &node, &key(10), in_key);
     node.put(&key(10), &[10; VALUE_BYTES]);
+    node.apply();
     node.purge();
     assert!(run_gc(&node, LEVEL_LOG).unwrap().finished);
     assert!(!node.store.marks().is_corrupt());

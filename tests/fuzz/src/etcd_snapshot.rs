@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use nezha_api::etcd::{KeyValue, Permission};
-use nezha_etcd_snapshot::{Auth, Error, Lease, Role, Snapshot, User, to_bytes};
+use nezha_etcd_snapshot::{Auth, Error, EtcdSnapshot, Lease, Role, User, to_bytes};
 
 use crate::Target;
 
@@ -15,7 +15,7 @@ pub const TARGET: Target = Target {
 
 /// An accepted file must have each key once, and must be equal after it is written again.
 fn run(input: &[u8]) -> bool {
-    let first = match Snapshot::open(input.to_vec()) {
+    let first = match EtcdSnapshot::open(input.to_vec()) {
         Ok(snapshot) => snapshot,
         Err(Error::Io(error)) => panic!("not reported as corruption: {error}"),
         Err(_) => return false,
@@ -26,7 +26,7 @@ fn run(input: &[u8]) -> bool {
         first.key_count
     );
     let file = to_bytes(first.revision, &keys, &first.leases, &first.auth);
-    let second = Snapshot::open(file).expect("the writer's file is valid");
+    let second = EtcdSnapshot::open(file).expect("the writer's file is valid");
     assert_eq!(
         (keys_of(&second), second.revision, second.leases, second.auth),
         (keys, first.revision, first.leases, first.auth)
@@ -34,7 +34,7 @@ fn run(input: &[u8]) -> bool {
     true
 }
 
-fn keys_of(snapshot: &Snapshot) -> Vec<KeyValue> {
+fn keys_of(snapshot: &EtcdSnapshot) -> Vec<KeyValue> {
     snapshot
         .keys()
         .map(|put| put.expect("open has verified each row"))

@@ -9,7 +9,7 @@ mod parse;
 use std::sync::LazyLock;
 
 use bytes::Bytes;
-use json::{JsonEncoder, Progress};
+use json::{JsonEncoder, WriteStop};
 use parse::parse;
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, Kind, MessageDescriptor, MethodDescriptor};
@@ -88,9 +88,9 @@ fn convert(descriptor: &MessageDescriptor, encoded: &[u8], frame_bytes: usize) -
     let mut frames = encoded.chunks(frame_bytes).map(Bytes::copy_from_slice);
     loop {
         match encoder.write(&mut json).ok()? {
-            Progress::Chunk => {}
-            Progress::Missing(_) => encoder.receive(frames.next().expect("a frame is missing")),
-            Progress::Complete => return Some(String::from_utf8(json).expect("JSON is UTF-8")),
+            WriteStop::Chunk => {}
+            WriteStop::Missing(_) => encoder.receive(frames.next().expect("a frame is missing")),
+            WriteStop::Complete => return Some(String::from_utf8(json).expect("JSON is UTF-8")),
         }
     }
 }

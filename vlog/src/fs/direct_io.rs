@@ -50,7 +50,7 @@ impl DirectIo {
         let DirectFile::Open(direct, buffer) = state.get_or_insert_with(|| DirectFile::open(cached)) else {
             return Ok(false);
         };
-        let mut source = Source { bufs, used: 0 };
+        let mut source = UnwrittenBuffers { bufs, used: 0 };
         cached.write_all_at(source.fill(buffer.slice(blocks.start - offset)), offset)?;
         let mut at = blocks.start;
         while at < blocks.end {
@@ -151,13 +151,13 @@ impl AlignedBuffer {
 }
 
 /// The buffers that are not written yet.
-struct Source<'a, 'b> {
+struct UnwrittenBuffers<'a, 'b> {
     bufs: &'a [IoSlice<'b>],
     /// Number of bytes of the first buffer that are already taken.
     used: usize,
 }
 
-impl Source<'_, '_> {
+impl UnwrittenBuffers<'_, '_> {
     /// Fills `piece` with the next bytes. The caller checks that there are enough.
     fn fill<'p>(&mut self, piece: &'p mut [u8]) -> &'p [u8] {
         let mut filled = 0;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etcd_client::{Client, Compare, CompareOp, ConnectOptions, Error, GetOptions, KvClient, Txn, TxnOp};
-use nezha_ycsb::{Consistency, Driver, NOT_CONNECTED, OpError, Row, YcsbArgs};
+use nezha_ycsb::{Consistency, Driver, NOT_CONNECTED, OpError, ScannedRecord, YcsbArgs};
 use tonic::Code;
 use tonic_types::StatusExt;
 
@@ -162,7 +162,7 @@ impl Driver for EtcdDriver {
         Ok(rows.pop().map(|row| Bytes::from(row.into_key_value().1)))
     }
 
-    async fn scan(&mut self, start: Bytes, end: Bytes, limit: u64) -> Result<Vec<Row>, OpError> {
+    async fn scan(&mut self, start: Bytes, end: Bytes, limit: u64) -> Result<Vec<ScannedRecord>, OpError> {
         // etcd writes "to the end of the key space" as a single zero byte.
         let end = if end.is_empty() { vec![0] } else { end.to_vec() };
         let limit = i64::try_from(limit).unwrap_or(i64::MAX);

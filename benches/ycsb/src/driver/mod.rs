@@ -9,7 +9,7 @@ use crate::errors::OpError;
 pub(crate) mod nezha;
 
 /// A key and its value.
-pub type Row = (Bytes, Bytes);
+pub type ScannedRecord = (Bytes, Bytes);
 
 /// One client of a store. Clones share their connections.
 pub trait Driver: Clone + Send + 'static {
@@ -25,7 +25,7 @@ pub trait Driver: Clone + Send + 'static {
         start: Bytes,
         end: Bytes,
         limit: u64,
-    ) -> impl Future<Output = Result<Vec<Row>, OpError>> + Send;
+    ) -> impl Future<Output = Result<Vec<ScannedRecord>, OpError>> + Send;
 
     /// Called after a failure or a timeout, so that the next operation can use another member.
     fn failed(&mut self) {}

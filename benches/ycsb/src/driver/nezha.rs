@@ -6,7 +6,7 @@ use bytes::Bytes;
 use nezha_api::v1;
 use nezha_client::{Client, ClientError, ClientOptions, Condition, FailureKind};
 
-use super::{Driver, Row};
+use super::{Driver, ScannedRecord};
 use crate::args::{Consistency, YcsbArgs};
 use crate::errors::{NOT_CONNECTED, OpError};
 
@@ -63,7 +63,7 @@ impl Driver for NezhaDriver {
         Ok(get.found.map(|found| found.value))
     }
 
-    async fn scan(&mut self, start: Bytes, end: Bytes, limit: u64) -> Result<Vec<Row>, OpError> {
+    async fn scan(&mut self, start: Bytes, end: Bytes, limit: u64) -> Result<Vec<ScannedRecord>, OpError> {
         let mut scan = self.client.scan(v1::ScanRequest {
             start,
             end,

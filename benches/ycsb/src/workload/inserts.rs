@@ -13,11 +13,11 @@ use parking_lot::{Mutex, MutexGuard};
 pub(crate) struct Inserts {
     next: AtomicU64,
     existing: AtomicU64,
-    state: Mutex<State>,
+    state: Mutex<EndedInserts>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct EndedInserts {
     /// Ended inserts above the first one that is running. At most one for each client.
     finished: BTreeSet<u64>,
     /// Records whose insert failed or timed out; they may or may not exist.
@@ -69,7 +69,7 @@ impl Inserts {
         self.state().unsure.contains(&number)
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, EndedInserts> {
         self.state.lock()
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use crate::{driver::Row, workload::record::Records};
+use crate::{driver::ScannedRecord, workload::record::Records};
 
 /// With more records than this, missing ones are not noticed: the order of the keys takes 8 bytes for each.
 pub(crate) const RECORDS_MAX: u64 = 100_000_000;
@@ -66,7 +66,7 @@ impl LoadedKeys {
         records: &Records,
         start: u64,
         limit: u64,
-        rows: &[Row],
+        rows: &[ScannedRecord],
     ) -> Result<(), String> {
         let order = order_of(records);
         let mut expected = self.names[self.position(order, start)..]
@@ -100,7 +100,12 @@ fn left_out(key: &Bytes) -> String {
 }
 
 /// Checks the rows of a scan of at most `limit` from key `start` on: their order, and each value.
-pub(crate) fn check_rows(records: &Records, start: &Bytes, limit: u64, rows: &[Row]) -> Result<(), String> {
+pub(crate) fn check_rows(
+    records: &Records,
+    start: &Bytes,
+    limit: u64,
+    rows: &[ScannedRecord],
+) -> Result<(), String> {
     if rows.len() as u64 > limit {
         return Err(format!("a scan of {limit} rows returned {}", rows.len()));
     }
@@ -147,8 +152,8 @@ mod tests {
     }
 
     /// Rows of the table in key order: the loaded records, and one that was inserted later.
-    fn table(records: &Records, loaded: u64) -> Vec<Row> {
-        let mut rows: Vec<Row> = (0..=loaded)
+    fn table(records: &Records, loaded: u64) -> Vec<ScannedRecord> {
+        let mut rows: Vec<ScannedRecord> = (0..=loaded)
             .map(|number| records.key(number))
             .map(|key| (key.clone(), records.new_record(&key, 3)))
             .collect();
@@ -158,9 +163,9 @@ mod tests {
 
     fn check_both(
         records: &Records,
-        start: &Row,
+        start: &ScannedRecord,
         limit: u64,
-        rows: &[Row],
+        rows: &[ScannedRecord],
         loaded: u64,
     ) -> Result<(), String> {
         check_rows(records, &start.0, limit, rows)?;

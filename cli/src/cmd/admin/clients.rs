@@ -39,7 +39,7 @@ const MEASURED_TIME: Duration = Duration::from_secs(1);
 pub struct ClientsArgs {}
 
 #[derive(Serialize)]
-struct Row {
+struct ConnectionRow {
     member: String,
     via: Option<String>,
     address: String,
@@ -91,10 +91,10 @@ async fn measure(
     Ok((before, client.clients(&member.endpoint).await?))
 }
 
-fn rows_of(before: &ClientsResponse, after: ClientsResponse, members: &[Member]) -> Vec<Row> {
+fn rows_of(before: &ClientsResponse, after: ClientsResponse, members: &[Member]) -> Vec<ConnectionRow> {
     let row = |new: ClientConnection| {
         let via = members.iter().find(|member| member.id == new.forwarded_by);
-        Row {
+        ConnectionRow {
             member: after.name.clone(),
             via: via.map(|member| member.name.clone()),
             calls_per_second: new.calls,
@@ -111,7 +111,7 @@ fn rows_of(before: &ClientsResponse, after: ClientsResponse, members: &[Member])
     client_rates(before, &after).into_iter().map(row).collect()
 }
 
-fn table(format: Format, rows: Vec<Row>) -> String {
+fn table(format: Format, rows: Vec<ConnectionRow>) -> String {
     let header = [
         "MEMBER",
         "VIA",
@@ -125,7 +125,7 @@ fn table(format: Format, rows: Vec<Row>) -> String {
         "SHARE",
         "WATCHES",
     ];
-    let cells = |row: Row| {
+    let cells = |row: ConnectionRow| {
         vec![
             row.member,
             row.via.unwrap_or_default(),

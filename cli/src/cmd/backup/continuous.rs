@@ -16,8 +16,8 @@ use tokio::time::{Instant, sleep};
 
 use super::clock::{Jumps, with_log_time};
 use super::progress::print_event;
-use super::snapshot::Transfer;
-use super::source::{Candidate, Member, RETRY_DELAY, Source, retry};
+use super::snapshot::Download;
+use super::source::{BackupSource, Candidate, MemberConnection, RETRY_DELAY, retry};
 use crate::context::Context;
 use crate::error::{CliError, Exit};
 use crate::output::format_bytes;
@@ -68,7 +68,7 @@ pub struct RunArgs {
 pub async fn run(context: &Context, args: &RunArgs) -> Result<(), CliError> {
     // The first process of a container ignores signals without a handler.
     let mut terminate = listen(SignalKind::terminate()).map_err(CliError::io("listen for signals"))?;
-    let (mut source, mut lock) = (Source::new(context)?, TargetLock::new(args.target.clone()));
+    let (mut source, mut lock) = (BackupSource::new(context)?, TargetLock::new(args.target.clone()));
     let attempts = async {
         loop {
             let ended = run_with_lock(context, args, &mut source, &mut lock).await;
@@ -108,7 +108,7 @@ async fn pause_or_fail(error: CliError, delay: Duration) -> Result<(), CliError>
 }
 
 /// Checks that the target belongs to the cluster.
-async fn check_owner(args: &RunArgs, source: &mut Source) -> Result<(), CliError> {
+async fn check_owner(args: &RunArgs, source: &mut BackupSource) -> Result<(), CliError> {
     let cluster_id = source.select(None, |_| true).await?.position.cluster_id;
     Ok(args.target.check_owner(cluster_id).await?)
 }
@@ -117,7 +117,7 @@ async fn check_owner(args: &RunArgs, source: &mut Source) -> Result<(), CliError
 async fn run_with_lock(
     context: &Context,
     args: &RunArgs,
-    source: &mut Source,
+    source: &mut BackupSource,
     lock: &mut TargetLock,
 ) -> Result<(), CliError> {
     // Refuses an existing file.
@@ -134,7 +134,7 @@ async fn run_with_lock(
 async fn write_chains(
     context: &Context,
     args: &RunArgs,
-    source: &mut Source,
+    source: &mut BackupSource,
 ) -> Result<Infallible, CliError> {
     let catalog = Catalog::of_chains(&args.target).await?;
     let cluster_id = source.select(None, |_| true).await?.position.cluster_id;
@@ -178,7 +178,7 @@ async fn write_chains(
 }
 
 /// Returns the name and the start of a new chain.
-async fn start_chain(target: &Target, source: &mut Source) -> Result<Header, CliError> {
+async fn start_chain(target: &Target, source: &mut BackupSource) -> Result<Header, CliError> {
     let from = source.select(None, |_| true).await?;
     target.check_owner(from.position.cluster_id).await?;
     let chain = chain_name(&from.position);
@@ -197,7 +197,7 @@ async fn start_chain(target: &Target, source: &mut Source) -> Result<Header, Cli
 }
 
 /// Only logs an error, because a cluster that rejects writes also needs a backup.
-async fn record(member: &Member, chain: &str, log_index: u64, restorable_ms: u64) {
+async fn record(member: &MemberConnection, chain: &str, log_index: u64, restorable_ms: u64) {
     if let Err(error) = member.record(chain, log_index, restorable_ms).await {
         print_event(format!(
             "recording the progress failed  error={}",
@@ -232,7 +232,7 @@ impl Chain<'_> {
     }
 
     /// Returns when no member has the next log entry.
-    async fn write_log(&self, source: &mut Source) -> Result<(), CliError> {
+    async fn write_log(&self, source: &mut BackupSource) -> Result<(), CliError> {
         let (mut due, mut contact_at, mut misses) = (Instant::now(), Instant::now(), 0);
         while misses < MISSES_MAX {
             match self.poll_log(source, &mut due).await {
@@ -255,7 +255,7 @@ impl Chain<'_> {
     }
 
     /// Writes a log file if one is due, or waits. Returns whether a member has the next log entry.
-    async fn poll_log(&self, source: &mut Source, due: &mut Instant) -> Result<bool, CliError> {
+    async fn poll_log(&self, source: &mut BackupSource, due: &mut Instant) -> Result<bool, CliError> {
         let (asked_at, after) = (Instant::now(), self.end.get());
         // Before the position, which then includes the hashed state.
         let last_hash = self.last_hash.borrow().clone();
@@ -332,7 +332,7 @@ impl Chain<'_> {
         Ok(())
     }
 
-    async fn request_hashes(&self, mut source: Source) -> Infallible {
+    async fn request_hashes(&self, mut source: BackupSource) -> Infallible {
         loop {
             // A snapshot has its own hash.
             while self.snapshot_index.get() == u64::MAX || self.copying_snapshot.try_lock().is_err() {
@@ -358,7 +358,7 @@ impl Chain<'_> {
         }
     }
 
-    async fn write_snapshots(&self, mut source: Source) -> Result<Infallible, CliError> {
+    async fn write_snapshots(&self, mut source: BackupSource) -> Result<Infallible, CliError> {
         let mut delay = RETRY_DELAY;
         loop {
             match self.prune_and_snapshot(&mut source).await {
@@ -372,7 +372,7 @@ impl Chain<'_> {
     }
 
     /// Lists the target, and deletes old files. Then writes a snapshot if one is due before the next listing.
-    async fn prune_and_snapshot(&self, source: &mut Source) -> Result<(), CliError> {
+    async fn prune_and_snapshot(&self, source: &mut BackupSource) -> Result<(), CliError> {
         let RunArgs {
             target,
             retention,
@@ -396,7 +396,7 @@ impl Chain<'_> {
             }
         }
         let (_copying, covered_bytes) = (self.copying_snapshot.lock().await, self.log_bytes.get());
-        let transfer = Transfer::start(source).await?;
+        let transfer = Download::start(source).await?;
         transfer
             .member
             .check_cluster(transfer.position.cluster_id, self.end.get().cluster_id)?;

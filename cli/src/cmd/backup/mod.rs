@@ -75,7 +75,7 @@ pub async fn run(context: &Context, command: BackupCommand) -> Result<(), CliErr
 async fn adopt(context: &Context, target: &Target) -> Result<(), CliError> {
     // Refuses an existing file.
     target.is_folder().await?;
-    let mut source = source::Source::new(context)?;
+    let mut source = source::BackupSource::new(context)?;
     let select = async || source.select(None, |_| true).await;
     let position = source::retry(context.timeout, select).await?.position;
     // The backup may run as another user, and has to read the record, which is no secret.

@@ -7,7 +7,7 @@ use nezha_support::time::format_time;
 use tokio::time::Instant;
 
 use super::progress::{ByteProgress, print_event};
-use super::source::{Member, Source, retry};
+use super::source::{BackupSource, MemberConnection, retry};
 use crate::context::{Context, TIMEOUT};
 use crate::error::{CliError, Exit};
 use crate::output::{cluster_id, format_bytes, show};
@@ -16,23 +16,23 @@ use crate::output::{cluster_id, format_bytes, show};
 const ATTEMPTS_MAX: usize = 3;
 
 /// A snapshot that a member has pinned.
-pub struct Transfer {
-    pub member: Member,
+pub struct Download {
+    pub member: MemberConnection,
     pub position: LogPosition,
     id: u64,
     started: Instant,
     estimated_bytes: u64,
 }
 
-impl Transfer {
+impl Download {
     /// Starts a snapshot; if possible on a follower, whose pinned files cannot stall writes.
-    pub async fn start(source: &mut Source) -> Result<Transfer, ClientError> {
+    pub async fn start(source: &mut BackupSource) -> Result<Download, ClientError> {
         let member = source.select(None, |member| !member.is_leader).await?.member;
         // If this transfer fails, the next one uses another member.
         source.skip_member();
         let request = ReadSnapshotRequest::default();
         let (_, first) = member.client.read_snapshot(&member.endpoint, &request).await?;
-        Ok(Transfer {
+        Ok(Download {
             member,
             position: first.position.unwrap_or_default(),
             started: Instant::now(),
@@ -51,7 +51,7 @@ impl Transfer {
     }
 
     async fn read(&self, offset: u64) -> Result<ReadSnapshotResponse, ClientError> {
-        let (Member { client, endpoint, .. }, transfer_id) = (&self.member, self.id);
+        let (MemberConnection { client, endpoint, .. }, transfer_id) = (&self.member, self.id);
         let request = ReadSnapshotRequest { transfer_id, offset };
         Ok(retry(self.started.elapsed().max(TIMEOUT), async || {
             client.read_snapshot(endpoint, &request).await
@@ -84,10 +84,10 @@ impl Transfer {
 
 /// Writes one backup.
 pub async fn save(context: &Context, target: &Target) -> Result<(), CliError> {
-    let (is_folder, mut source) = (target.is_folder().await?, Source::new(context)?);
+    let (is_folder, mut source) = (target.is_folder().await?, BackupSource::new(context)?);
     let mut retries = 1..ATTEMPTS_MAX;
     let (transfer, file, bytes) = loop {
-        let transfer = retry(TIMEOUT, async || Transfer::start(&mut source).await).await?;
+        let transfer = retry(TIMEOUT, async || Download::start(&mut source).await).await?;
         let header = transfer.header(chain_name(&transfer.position));
         let path = if is_folder {
             match target.check_owner(transfer.position.cluster_id).await {

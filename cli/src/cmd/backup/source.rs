@@ -41,7 +41,7 @@ pub async fn retry<T>(
 
 /// A connection to one member.
 #[derive(Clone)]
-pub struct Member {
+pub struct MemberConnection {
     pub client: Client,
     pub endpoint: String,
     /// The cluster that has advertised the address; `None` for an address of --endpoints. On this machine,
@@ -49,16 +49,16 @@ pub struct Member {
     advertised_by: Option<u64>,
 }
 
-/// The response of a member to [`Source::select`].
+/// The response of a member to [`BackupSource::select`].
 pub struct Candidate {
-    pub member: Member,
+    pub member: MemberConnection,
     pub is_leader: bool,
     pub position: LogPosition,
     /// Size of the log after the requested position; `None` if the member lacks a part of it.
     pub log_bytes: Option<u64>,
 }
 
-impl Member {
+impl MemberConnection {
     fn unavailable(&self, kind: FailureKind, cause: String) -> ClientError {
         let endpoint = self.endpoint.clone();
         let failures = vec![EndpointFailure {
@@ -137,17 +137,17 @@ impl Member {
 
 /// The members of a cluster.
 #[derive(Clone)]
-pub struct Source {
+pub struct BackupSource {
     options: ClientOptions,
     /// The last selected one is first.
-    members: Vec<Member>,
+    members: Vec<MemberConnection>,
     next_discovery: Instant,
 }
 
-impl Source {
+impl BackupSource {
     /// Starts with the members of --endpoints.
-    pub fn new(context: &Context) -> Result<Source, ClientError> {
-        let mut source = Source {
+    pub fn new(context: &Context) -> Result<BackupSource, ClientError> {
+        let mut source = BackupSource {
             options: context.options_without_deadline(TRANSFER_TIMEOUT),
             members: Vec::new(),
             next_discovery: Instant::now(),
@@ -160,7 +160,7 @@ impl Source {
 
     fn add(&mut self, endpoint: &str, advertised_by: Option<u64>) -> Result<(), ClientError> {
         if self.members.iter().all(|member| member.endpoint != endpoint) {
-            self.members.push(Member {
+            self.members.push(MemberConnection {
                 client: Client::connect([endpoint], self.options.clone())?,
                 endpoint: endpoint.to_owned(),
                 advertised_by,
@@ -218,7 +218,7 @@ impl Source {
     }
 
     /// Replaces the advertised addresses by those that `member` knows.
-    async fn discover(&mut self, member: &Member) -> Result<(), ClientError> {
+    async fn discover(&mut self, member: &MemberConnection) -> Result<(), ClientError> {
         let (header, listed) = member
             .in_time(member.client.member_list_from(&member.endpoint))
             .await?;

@@ -59,7 +59,7 @@ pub struct WatchArgs {
 }
 
 /// An event, with the fields that kvctl shows.
-struct Change {
+struct ShownEvent {
     is_put: bool,
     kv: KeyValue,
     prev: Option<KeyValue>,
@@ -108,7 +108,7 @@ pub async fn run(context: &Context, args: WatchArgs) -> Result<ExitCode, CliErro
             }
             Err(error) => return Err(error.into()),
         };
-        for change in events.into_iter().map(Change::from) {
+        for change in events.into_iter().map(ShownEvent::from) {
             let Some(command) = &args.exec else {
                 change.print(context, args.prev_value)?;
                 end_if_stdout_closed()?;
@@ -124,9 +124,9 @@ pub async fn run(context: &Context, args: WatchArgs) -> Result<ExitCode, CliErro
     }
 }
 
-impl From<Event> for Change {
-    fn from(event: Event) -> Change {
-        Change {
+impl From<Event> for ShownEvent {
+    fn from(event: Event) -> ShownEvent {
+        ShownEvent {
             is_put: event.r#type() == EventType::Put,
             kv: event.kv.unwrap_or_default(),
             prev: event.prev_kv,
@@ -134,7 +134,7 @@ impl From<Event> for Change {
     }
 }
 
-impl Change {
+impl ShownEvent {
     fn type_name(&self) -> &'static str {
         if self.is_put { "put" } else { "delete" }
     }

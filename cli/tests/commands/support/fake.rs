@@ -25,7 +25,7 @@ use super::Server;
 
 /// The script of a fake member, and the requests that it has received.
 #[derive(Default)]
-pub struct State {
+pub struct FakeState {
     /// Member id of this node, from 1.
     id: u64,
     pub members: Vec<Member>,
@@ -47,7 +47,7 @@ pub struct State {
     pub hashes: Vec<u64>,
 }
 
-impl State {
+impl FakeState {
     fn header(&self) -> Option<ResponseHeader> {
         let leader = self.members.iter().find(|member| member.leader);
         Some(ResponseHeader {
@@ -120,7 +120,7 @@ impl State {
 
 /// Responds to one call.
 async fn serve(
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<FakeState>>,
     call: http::Request<Body>,
 ) -> Result<http::Response<Body>, Infallible> {
     let method = call.uri().path().rsplit('/').next().unwrap().to_owned();
@@ -164,7 +164,7 @@ async fn unary<Q: Message + Default + 'static, R: Message + 'static>(
 /// A running fake server with its own runtime.
 pub struct Fake {
     pub endpoint: String,
-    pub state: Arc<Mutex<State>>,
+    pub state: Arc<Mutex<FakeState>>,
     runtime: Option<Runtime>,
 }
 
@@ -210,11 +210,11 @@ impl Fake {
                     uptime_ms: 3_600_000,
                     ..StatusResponse::default()
                 };
-                let state = State {
+                let state = FakeState {
                     id,
                     members: members.clone(),
                     status,
-                    ..State::default()
+                    ..FakeState::default()
                 };
                 Fake::start(listener, state)
             })
@@ -226,7 +226,7 @@ impl Fake {
         Fake::cluster(1).remove(0)
     }
 
-    fn start(listener: TcpListener, state: State) -> Fake {
+    fn start(listener: TcpListener, state: FakeState) -> Fake {
         let endpoint = listener.local_addr().unwrap().to_string();
         let state = Arc::new(Mutex::new(state));
         let shared = state.clone();

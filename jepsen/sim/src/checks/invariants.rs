@@ -16,7 +16,7 @@ use nezha_vlog::{Log, LogId, Payload, format};
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use crate::checks::model::{Model, Row};
+use crate::checks::model::{KeyState, Model};
 use crate::checks::past;
 use crate::env::host::{CACHE_BYTES, Running};
 
@@ -48,7 +48,7 @@ struct Seen {
 struct Pinned {
     until: u64,
     super_version: Arc<SuperVersion>,
-    rows: Vec<(Bytes, IndexEntry, Row)>,
+    rows: Vec<(Bytes, IndexEntry, KeyState)>,
 }
 
 /// Checks each node against the earlier observations of all nodes.
@@ -274,9 +274,9 @@ impl Invariants {
         let (key, expected) = rows.iter().nth(nth).expect("nth is below the length");
         match super_version.get(key) {
             Ok(found) => {
-                let found = found.map(|(entry, value)| Row::of(&entry, value));
+                let found = found.map(|(entry, value)| KeyState::of(&entry, value));
                 violations.unless(found.as_ref() == Some(expected), || {
-                    let found = found.as_ref().map(Row::describe);
+                    let found = found.as_ref().map(KeyState::describe);
                     let key = key.escape_ascii();
                     format!(
                         "R9: {key} is {found:?} instead of {} at applied index {applied}",
@@ -324,7 +324,7 @@ impl Invariants {
         {
             for (key, entry, expected) in rows {
                 match super_version.read(&entry, &key) {
-                    Ok(value) => violations.unless(Row::of(&entry, value) == expected, || {
+                    Ok(value) => violations.unless(KeyState::of(&entry, value) == expected, || {
                         format!(
                             "R10: {} has another value in a pinned read state",
                             key.escape_ascii()
@@ -351,7 +351,7 @@ impl Invariants {
                 .expect("nth is below the length");
             // Corrupt rows are reported by `row`.
             if let Ok(Some((entry, value))) = super_version.get(key) {
-                let row = Row::of(&entry, value);
+                let row = KeyState::of(&entry, value);
                 rows.push((key.clone(), entry, row));
             }
         }
@@ -378,7 +378,7 @@ impl Invariants {
             let mut keys = 0;
             for (key, expected) in self.model.rows() {
                 let found = match super_version.get(key) {
-                    Ok(found) => found.map(|(entry, value)| Row::of(&entry, value)),
+                    Ok(found) => found.map(|(entry, value)| KeyState::of(&entry, value)),
                     Err(error) => {
                         violations.unless(false, || format!("R1: {error}"));
                         continue;
@@ -386,7 +386,7 @@ impl Invariants {
                 };
                 keys += u64::from(found.is_some());
                 violations.unless(found.as_ref() == Some(expected), || {
-                    let found = found.as_ref().map(Row::describe);
+                    let found = found.as_ref().map(KeyState::describe);
                     let key = key.escape_ascii();
                     format!("R13: {key} is {found:?} instead of {}", expected.describe())
                 });

@@ -14,7 +14,7 @@ use nezha_vlog::{Command, LogId, Payload, Record};
 
 /// Value and metadata of a key, as clients see them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Row {
+pub struct KeyState {
     value: Bytes,
     create_revision: u64,
     mod_revision: u64,
@@ -22,10 +22,10 @@ pub struct Row {
     lease: i64,
 }
 
-impl Row {
+impl KeyState {
     /// The row that an index entry and its value make.
-    pub fn of(entry: &IndexEntry, value: Bytes) -> Row {
-        Row {
+    pub fn of(entry: &IndexEntry, value: Bytes) -> KeyState {
+        KeyState {
             value,
             create_revision: entry.create_revision,
             mod_revision: entry.mod_revision,
@@ -51,9 +51,9 @@ impl Row {
 /// The state after all committed entries seen so far.
 #[derive(Default)]
 pub struct Model {
-    rows: BTreeMap<Bytes, Row>,
+    rows: BTreeMap<Bytes, KeyState>,
     /// All versions of each key by revision; `None`: deleted.
-    versions: BTreeMap<Bytes, BTreeMap<u64, Option<Row>>>,
+    versions: BTreeMap<Bytes, BTreeMap<u64, Option<KeyState>>>,
     /// Log index of the grant of each lease.
     leases: BTreeMap<i64, u64>,
     /// Number of entries that have changed keys.
@@ -83,12 +83,12 @@ impl Model {
     }
 
     /// All keys with their expected rows.
-    pub fn rows(&self) -> &BTreeMap<Bytes, Row> {
+    pub fn rows(&self) -> &BTreeMap<Bytes, KeyState> {
         &self.rows
     }
 
     /// All keys that ever existed, each with its row at `revision`.
-    pub fn rows_at(&self, revision: u64) -> impl Iterator<Item = (&Bytes, Option<&Row>)> {
+    pub fn rows_at(&self, revision: u64) -> impl Iterator<Item = (&Bytes, Option<&KeyState>)> {
         self.versions.iter().map(move |(key, versions)| {
             (
                 key,
@@ -195,7 +195,7 @@ impl Model {
     /// Whether a comparison holds. The simulation compares only numbers.
     fn holds(&self, compare: &Compare) -> bool {
         let compare = compare.compare.as_ref().expect("a comparison is set");
-        let numbers = |row: Option<&Row>| -> (i64, i64) {
+        let numbers = |row: Option<&KeyState>| -> (i64, i64) {
             match compare.target_union {
                 Some(TargetUnion::Version(wanted)) => {
                     (row.map_or(0, |row| row.version.cast_signed()), wanted)
@@ -210,7 +210,7 @@ impl Model {
                 _ => (0, 0),
             }
         };
-        let row_holds = |row: Option<&Row>| {
+        let row_holds = |row: Option<&KeyState>| {
             let (actual, wanted) = numbers(row);
             match compare.result() {
                 CompareResult::Equal => actual == wanted,
@@ -248,7 +248,7 @@ impl Model {
             Some(row) => (row.create_revision, row.version + 1),
             None => (revision, 1),
         };
-        let row = Row {
+        let row = KeyState {
             value,
             create_revision,
             mod_revision: revision,
@@ -263,7 +263,7 @@ impl Model {
     }
 
     /// Deletes keys at the current revision. Returns whether there were any.
-    fn delete(&mut self, is_selected: impl Fn(&Bytes, &Row) -> bool) -> bool {
+    fn delete(&mut self, is_selected: impl Fn(&Bytes, &KeyState) -> bool) -> bool {
         let before = self.rows.len();
         for (key, _) in self.rows.extract_if(.., |key, row| is_selected(key, row)) {
             self.versions
@@ -302,7 +302,7 @@ mod tests {
         let mut write = |term, command: Command| {
             let index = model.applied() + 1;
             model.apply(id(term, index), &Payload::Command(command.seal(index)));
-            model.rows().get(&b"k"[..]).map(Row::describe)
+            model.rows().get(&b"k"[..]).map(KeyState::describe)
         };
         let put = |value: &'static [u8], precondition| {
             command::put(Default::default(), "k".into(), value.into(), 0, precondition)

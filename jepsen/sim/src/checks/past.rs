@@ -10,7 +10,7 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
 
-use crate::checks::model::{Model, Row};
+use crate::checks::model::{KeyState, Model};
 
 /// Keys whose values one check reads.
 const READ_KEYS: usize = 8;
@@ -44,11 +44,11 @@ pub fn compare(
     for (key, expected) in model.rows_at(revision).sample(rng, READ_KEYS) {
         let entry = reader.get(key, revision)?;
         let found = match &entry {
-            Some(entry) => Some(Row::of(entry, super_version.read(entry, key)?)),
+            Some(entry) => Some(KeyState::of(entry, super_version.read(entry, key)?)),
             None => None,
         };
         if found.as_ref() != expected || entry.as_ref() != scanned.get(key) {
-            let [found, expected] = [found.as_ref(), expected].map(|row| row.map(Row::describe));
+            let [found, expected] = [found.as_ref(), expected].map(|row| row.map(KeyState::describe));
             return Ok(Some(format!(
                 "{} at revision {revision}: get {found:?}, scan {:?}, model {expected:?}",
                 key.escape_ascii(),

@@ -63,11 +63,11 @@ pub struct Host {
     pub name: String,
     schedule: Schedule,
     is_history_off: bool,
-    state: Mutex<State>,
+    state: Mutex<HostState>,
     stop: Notify,
 }
 
-struct State {
+struct HostState {
     rng: StdRng,
     fs: CrashFs,
     engine: Arc<MapEngine>,
@@ -114,7 +114,7 @@ impl Host {
             name: name.to_owned(),
             schedule,
             is_history_off,
-            state: Mutex::new(State {
+            state: Mutex::new(HostState {
                 rng: StdRng::seed_from_u64(seed),
                 fs: CrashFs::new(),
                 engine: Arc::default(),
@@ -130,7 +130,7 @@ impl Host {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, HostState> {
         self.state.lock()
     }
 
@@ -219,7 +219,7 @@ impl Host {
                 0
             };
             tokio::spawn(run_clock(self.clone(), fast));
-            let State { bootstrap, rng, .. } = &mut *state;
+            let HostState { bootstrap, rng, .. } = &mut *state;
             (self.config(bootstrap, rng), parts)
         };
         let mut node = match Node::start(config, parts).await {

@@ -73,7 +73,7 @@ pub struct LocalOptions {
 
 /// One node of the cluster.
 #[derive(Debug, Clone)]
-struct Member {
+struct LocalMember {
     name: String,
     dir: PathBuf,
     client: String,
@@ -94,7 +94,7 @@ pub fn run_local(options: &LocalOptions) -> i32 {
     }
 }
 
-fn members(options: &LocalOptions, tls: Option<&ClusterCertificates>) -> Result<Vec<Member>, String> {
+fn members(options: &LocalOptions, tls: Option<&ClusterCertificates>) -> Result<Vec<LocalMember>, String> {
     let port = |first: u16, i: u16| {
         first
             .checked_add(i)
@@ -142,7 +142,7 @@ fn members(options: &LocalOptions, tls: Option<&ClusterCertificates>) -> Result<
             args.push(format!("--peer-cert-allowed-cn={MEMBER_NAME}"));
         }
         args.extend(options.node_options.iter().cloned());
-        Ok(Member {
+        Ok(LocalMember {
             name,
             dir,
             client,
@@ -217,7 +217,7 @@ async fn supervise(options: &LocalOptions) -> io::Result<i32> {
 }
 
 /// Runs a node and restarts it when it ends. Returns its last exit code if it is not restarted.
-async fn supervise_node(member: Member, restart: bool, mut stopping: watch::Receiver<bool>) -> i32 {
+async fn supervise_node(member: LocalMember, restart: bool, mut stopping: watch::Receiver<bool>) -> i32 {
     let mut delay = RESTART_DELAY;
     // Start of the first attempt that failed for a transient reason.
     let mut failing_since: Option<Instant> = None;
@@ -301,7 +301,7 @@ fn is_transient(code: i32) -> bool {
 }
 
 /// Starts a node, and the thread that writes its log.
-fn start(member: &Member) -> io::Result<(Child, JoinHandle<()>)> {
+fn start(member: &LocalMember) -> io::Result<(Child, JoinHandle<()>)> {
     create_dir_durable(&OsFs, &member.dir)?;
     let (output, stderr) = io::pipe()?;
     let child = Command::new(std::env::current_exe()?)
@@ -325,7 +325,7 @@ fn start(member: &Member) -> io::Result<(Child, JoinHandle<()>)> {
 }
 
 /// Stops a node and returns its exit code.
-async fn stop_node(member: &Member, mut child: Child) -> i32 {
+async fn stop_node(member: &LocalMember, mut child: Child) -> i32 {
     let pid = child
         .id()
         .and_then(|pid| rustix::process::Pid::from_raw(i32::try_from(pid).ok()?));
@@ -360,7 +360,7 @@ fn remove_pid(dir: &Path) {
 }
 
 /// Prints a short guide when all nodes serve reads.
-async fn print_guide(options: &LocalOptions, tls: Option<&ClusterCertificates>, members: &[Member]) {
+async fn print_guide(options: &LocalOptions, tls: Option<&ClusterCertificates>, members: &[LocalMember]) {
     let dialer = match tls.map_or(Ok(Dialer::default()), |tls| {
         Dialer::with_tls_options(tls.client_options())
     }) {
@@ -402,7 +402,7 @@ async fn print_guide(options: &LocalOptions, tls: Option<&ClusterCertificates>, 
 
 /// Describes the cluster if the node serves a linearizable read. A node can know a leader that does not
 /// accept its calls yet.
-async fn ready_state(dialer: &Dialer, member: &Member) -> Option<String> {
+async fn ready_state(dialer: &Dialer, member: &LocalMember) -> Option<String> {
     // A node of another cluster may have the port.
     let cluster_id = read_cluster_id(&member.dir)?;
     let endpoint = Endpoint::from_shared(format!("http://{}", member.client)).ok()?;

@@ -51,9 +51,9 @@ fn install_snapshot(store: &Store) {
         set.entries.push((format!("a-{number:02}").into(), Some(entry)));
     }
     source.index().commit(set).unwrap();
-    let mut import = store.import().unwrap();
-    export(&source.super_version(), &mut import, |_| ()).unwrap();
-    store.install(&import.finish().unwrap()).unwrap();
+    let mut incoming = store.begin_install().unwrap();
+    export(&source.super_version(), &mut incoming, |_| ()).unwrap();
+    store.install(&incoming.finish().unwrap()).unwrap();
 }
 
 /// A data directory with keys from a snapshot (in value segments), then keys in several log segments, some

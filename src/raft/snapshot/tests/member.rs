@@ -69,7 +69,7 @@ impl SnapshotInstaller for StateMachineInstaller {
 }
 
 /// The receiving member.
-pub(super) struct Member {
+pub(super) struct TestMember {
     pub(super) store: Arc<Store>,
     installer: Arc<StateMachineInstaller>,
     timeouts: TransferTimeouts,
@@ -104,14 +104,19 @@ pub(super) fn vote(term: u64) -> Vote {
     Vote::new_committed(term, 1)
 }
 
-impl Member {
-    pub(super) fn new(node: Storage, timeouts: TransferTimeouts, term: u64, faults: &[Fault]) -> Arc<Member> {
+impl TestMember {
+    pub(super) fn new(
+        node: Storage,
+        timeouts: TransferTimeouts,
+        term: u64,
+        faults: &[Fault],
+    ) -> Arc<TestMember> {
         let installer = Arc::new(StateMachineInstaller {
             machine: Arc::new(tokio::sync::Mutex::new(node.machine)),
             vote: vote(term),
         });
         let snapshot_receiver = SnapshotReceiver::new(node.store.clone(), installer.clone(), timeouts);
-        Arc::new(Member {
+        Arc::new(TestMember {
             store: node.store,
             installer,
             timeouts,
@@ -311,7 +316,7 @@ pub(super) async fn serve(identity: Arc<PeerIdentity>, accept: Accept) -> String
     addr
 }
 
-pub(super) async fn serve_member(member: &Arc<Member>) -> String {
+pub(super) async fn serve_member(member: &Arc<TestMember>) -> String {
     let serving = member.clone();
     let accept: Accept = Arc::new(move |from, parts| serving.clone().accept(from, parts).boxed());
     serve(member.identity.clone(), accept).await

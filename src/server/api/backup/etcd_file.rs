@@ -54,7 +54,7 @@ impl<'a> EtcdFile<'a> {
 
     /// Returns the layout of the file. Reads no values.
     pub fn measure(&mut self) -> io::Result<Layout> {
-        let mut rows = Rows::new(self.view, Writer::measure()?);
+        let mut rows = FilePass::new(self.view, Writer::measure()?);
         self.for_each(|key, entry| rows.put(key, &entry, Bytes::new()))?;
         rows.finish()
     }
@@ -66,7 +66,7 @@ impl<'a> EtcdFile<'a> {
         layout: Layout,
         out: &mut dyn Write,
     ) -> io::Result<()> {
-        let mut rows = Rows::new(self.view, Writer::new(out, layout)?);
+        let mut rows = FilePass::new(self.view, Writer::new(out, layout)?);
         let mut values = ValueReader::new(super_version);
         self.for_each(|key, entry| {
             values.push(key, entry);
@@ -94,13 +94,13 @@ impl<'a> EtcdFile<'a> {
 }
 
 /// One pass over the rows of the file.
-struct Rows<'a> {
+struct FilePass<'a> {
     view: &'a dyn IndexView,
     writer: Writer<'a>,
     deletes_added: bool,
 }
 
-impl<'a> Rows<'a> {
+impl<'a> FilePass<'a> {
     fn new(view: &'a dyn IndexView, writer: Writer<'a>) -> Self {
         Self {
             view,

@@ -41,12 +41,12 @@ const ROWS_FIELD: u32 = 2;
 const RANGE_RESPONSE_FIELD: u32 = 1;
 
 /// A part of an encoded message. The permit counts the whole message until its last part is sent.
-struct Part {
+struct MessagePart {
     bytes: Bytes,
     _permit: Permit,
 }
 
-impl AsRef<[u8]> for Part {
+impl AsRef<[u8]> for MessagePart {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
@@ -145,7 +145,7 @@ impl KvHandler {
         self: &Arc<Self>,
         plan: ScanPlan,
         call: &CallContext,
-        queue: &mpsc::Sender<Vec<Part>>,
+        queue: &mpsc::Sender<Vec<MessagePart>>,
         sent_key: &mut Bytes,
     ) -> Result<(), CallError> {
         let (kv, account) = (self.clone(), call.account.clone());
@@ -187,7 +187,7 @@ struct RunningScan {
     revision: u64,
     cursor: Cursor,
     /// The message that was read last, until it is queued, and what follows it.
-    message: Option<Vec<Part>>,
+    message: Option<Vec<MessagePart>>,
     rest: Rest,
     /// Number of rows so far.
     rows: u64,
@@ -277,7 +277,7 @@ impl RunningScan {
         };
         let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
         let permit = self.account.charge(Purpose::Response, bytes + shared_bytes);
-        self.message = Some(Vec::from_iter(parts.into_iter().map(|bytes| Part {
+        self.message = Some(Vec::from_iter(parts.into_iter().map(|bytes| MessagePart {
             bytes,
             _permit: permit.clone(),
         })));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use nezha_api::errors::{self, CallError, Reason};
 
-use crate::memory::Client;
+use crate::memory::Connection;
 use crate::platform::Mutex;
 use crate::tasks::lease_expiry::LeaseOwner;
 
@@ -70,7 +70,7 @@ impl LeaseQuota {
     }
 
     /// Whether this leader has granted fewer than [`FEW_LEASES`] of the current leases to `client`.
-    pub fn has_few_leases(&self, client: &Client) -> bool {
+    pub fn has_few_leases(&self, client: &Connection) -> bool {
         self.counters.lock().get(&client.address).map_or(0, references) < FEW_LEASES
     }
 
@@ -78,7 +78,7 @@ impl LeaseQuota {
     /// its user; `None` while authentication is off. Errors: LIMIT_EXCEEDED.
     pub fn admit(
         &self,
-        client: &Client,
+        client: &Connection,
         user: Option<Arc<()>>,
         ttl: i64,
         count: usize,

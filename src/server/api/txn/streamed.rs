@@ -85,7 +85,7 @@ impl TxnHandler {
         call.permit = None;
         let header = self.responder.etcd_header(result.revision);
         // Runs on a blocking thread, because a million keys would delay Raft.
-        let layout = move || (Layout::new(result, header, response_type), keys);
+        let layout = move || (ResponseLayout::new(result, header, response_type), keys);
         let (layout, keys) = self.readers.run(&call, layout).await?;
         if layout.len > RESPONSE_BYTES_MAX {
             let text = format!(
@@ -108,7 +108,7 @@ impl TxnHandler {
     /// Sends a response. Releases its memory and its files when it was sent, or when it times out.
     async fn send(
         self: Arc<Self>,
-        layout: Layout,
+        layout: ResponseLayout,
         mut writer: ResponseWriter,
         permits: [Permit; 2],
         read_hash: u64,
@@ -144,7 +144,7 @@ impl TxnHandler {
 
     async fn write_layout(
         &self,
-        layout: Layout,
+        layout: ResponseLayout,
         writer: &mut ResponseWriter,
         permits: [Permit; 2],
         call: &CallContext,
@@ -181,7 +181,7 @@ impl TxnHandler {
 }
 
 /// The parts of a response, without its values.
-struct Layout {
+struct ResponseLayout {
     /// The encoded fields before the first range.
     head: Vec<u8>,
     ranges: Vec<RangeLayout>,
@@ -199,7 +199,7 @@ struct RangeLayout {
     after: Vec<u8>,
 }
 
-impl Layout {
+impl ResponseLayout {
     fn new(result: CommandResult, header: ResponseHeader, response_type: ResponseType) -> Self {
         let head = match response_type {
             ResponseType::Range => TxnResponse::default(),

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tonic::Code;
 
 use crate::logging::audit::{AuditLog, Class};
-use crate::memory::Client;
+use crate::memory::Connection;
 
 /// Maximum number of ranges in the line of a successful call, and in other lines.
 const RANGES_MAX: usize = 1024;
@@ -58,7 +58,7 @@ impl AuditRecord {
     pub(super) fn write(
         &mut self,
         log: &AuditLog,
-        client: &Client,
+        client: &Connection,
         needs: &[Need],
         error: Option<&CallError>,
     ) {

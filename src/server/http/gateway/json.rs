@@ -53,7 +53,7 @@ impl OpenMessage {
 
 /// Why [`JsonEncoder::write`] has returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Progress {
+pub enum WriteStop {
     /// It has written a chunk.
     Chunk,
     /// It needs more of the message, up to this number of bytes.
@@ -73,25 +73,25 @@ impl JsonEncoder {
         }
     }
 
-    /// Receives the next bytes of the message, after [`Progress::Missing`].
+    /// Receives the next bytes of the message, after [`WriteStop::Missing`].
     pub fn receive(&mut self, bytes: Bytes) {
         self.missing -= bytes.len();
         self.input = concat(&self.input, bytes);
     }
 
     /// Appends up to about [`CHUNK_BYTES`] to `json`. Errors: the message is invalid.
-    pub fn write(&mut self, json: &mut Vec<u8>) -> Result<Progress, Status> {
+    pub fn write(&mut self, json: &mut Vec<u8>) -> Result<WriteStop, Status> {
         let end = json.len() + CHUNK_BYTES;
         loop {
             let left = self.input.len() + self.missing;
             let Some(message) = self.messages.last() else {
-                return Ok(Progress::Complete);
+                return Ok(WriteStop::Complete);
             };
             if json.len() >= end {
-                return Ok(Progress::Chunk);
+                return Ok(WriteStop::Chunk);
             }
             if self.missing > 0 && self.input.len() < FIELD_PREFIX_BYTES_MAX {
-                return Ok(Progress::Missing(self.missing));
+                return Ok(WriteStop::Missing(self.missing));
             }
             if let Some(bytes_left) = self.bytes_left {
                 let len = BASE64_BYTES.min(self.input.len());
@@ -113,7 +113,7 @@ impl JsonEncoder {
                 });
                 self.messages.pop();
             } else if !self.write_field(json)? {
-                return Ok(Progress::Missing(self.missing));
+                return Ok(WriteStop::Missing(self.missing));
             }
         }
     }
@@ -219,9 +219,9 @@ mod tests {
                 json.len() - before
             );
             match progress {
-                Progress::Chunk => {}
-                Progress::Missing(len) => encoder.receive(encoded.split_to(len.min(frame_bytes))),
-                Progress::Complete => return json,
+                WriteStop::Chunk => {}
+                WriteStop::Missing(len) => encoder.receive(encoded.split_to(len.min(frame_bytes))),
+                WriteStop::Complete => return json,
             }
         }
     }

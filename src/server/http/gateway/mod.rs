@@ -25,7 +25,7 @@ use tonic::body::Body;
 use tonic::codegen::http::{Method, Request, Response, StatusCode, header};
 use tonic::codegen::{BoxFuture, Service};
 
-use crate::gate::methods::{Row, Size};
+use crate::gate::methods::{MethodRules, Size};
 use crate::memory::response_body::OpenCall;
 
 pub use errors::{error_response, http_status};
@@ -45,7 +45,7 @@ static ROUTES: LazyLock<HashMap<&'static str, (MethodDescriptor, Size)>> = LazyL
         .flat_map(|service| service.methods().collect::<Vec<_>>())
     {
         let path = request::grpc_path(&method);
-        if let Some(row) = Row::find(&path).filter(|row| row.path(true) == path) {
+        if let Some(row) = MethodRules::find(&path).filter(|row| row.path(true) == path) {
             routes.extend(
                 row.json_paths
                     .iter()

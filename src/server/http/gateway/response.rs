@@ -10,7 +10,7 @@ use tonic::codegen::http::{HeaderMap, Response};
 use tonic::{Code, Status};
 
 use super::errors::stream_error_body;
-use super::json::{CHUNK_BYTES, JsonEncoder, Progress, concat};
+use super::json::{CHUNK_BYTES, JsonEncoder, WriteStop, concat};
 use crate::api::etcd::errors::convert;
 use crate::memory::admission::PREFIX_BYTES;
 use crate::memory::{Account, Permit, Purpose, UNCOUNTED_BYTES_MAX};
@@ -94,13 +94,13 @@ impl JsonBody {
         };
         loop {
             match current.write(&mut json)? {
-                Progress::Complete => break,
+                WriteStop::Complete => break,
                 _ if json.len() >= chunk_bytes => {
                     self.current = Some(current);
                     return Ok(Some(json));
                 }
-                Progress::Missing(len) => current.receive(self.messages.read(len).await?),
-                Progress::Chunk => tokio::task::yield_now().await,
+                WriteStop::Missing(len) => current.receive(self.messages.read(len).await?),
+                WriteStop::Chunk => tokio::task::yield_now().await,
             }
         }
         if is_stream {

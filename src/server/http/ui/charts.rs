@@ -9,7 +9,7 @@ use prometheus::Histogram;
 use prometheus::core::Metric;
 
 use super::widgets::{duration, number};
-use crate::gate::methods::{DELETE, DELETE_RANGE, ETCD_PUT, GET, PUT, RANGE, Row, SCAN, TXN};
+use crate::gate::methods::{DELETE, DELETE_RANGE, ETCD_PUT, GET, MethodRules, PUT, RANGE, SCAN, TXN};
 use crate::metrics::{LOG_SYNC_SECONDS, calls, seconds};
 use crate::platform::Mutex;
 
@@ -47,7 +47,7 @@ impl Charts {
     }
 
     async fn sample(self: Arc<Self>) {
-        let durations = |rows: &[&Row]| {
+        let durations = |rows: &[&MethodRules]| {
             let paths = rows.iter().flat_map(|row| row.paths);
             Vec::from_iter(paths.filter_map(|path| calls::durations(path)))
         };
@@ -64,7 +64,7 @@ impl Charts {
             durations(&[&GET.row, &RANGE.row]),
             vec![LOG_SYNC_SECONDS.clone()],
         ]
-        .map(|histograms| (Counts::of(&histograms), histograms));
+        .map(|histograms| (BucketCounts::of(&histograms), histograms));
         loop {
             let (started, before) = (Instant::now(), successes());
             tokio::time::sleep(INTERVAL).await;
@@ -89,9 +89,9 @@ impl Charts {
 }
 
 /// The cumulative counts of histograms with the bounds [`seconds`], followed by their total.
-struct Counts(Vec<u64>);
+struct BucketCounts(Vec<u64>);
 
-impl Counts {
+impl BucketCounts {
     fn of(histograms: &[Histogram]) -> Self {
         let mut sums = vec![0; seconds().len() + 1];
         for metric in histograms.iter().map(Metric::metric) {
@@ -194,7 +194,7 @@ mod tests {
         let new = |()| Histogram::with_opts(prometheus::histogram_opts!("name", "help", seconds())).unwrap();
         let histograms = [(); 2].map(new);
         histograms[0].observe(5.0);
-        let mut counts = Counts::of(&histograms);
+        let mut counts = BucketCounts::of(&histograms);
         assert_eq!(counts.advance(&histograms).quantile(0.5), None);
         (0..3).for_each(|_| histograms[0].observe(0.001));
         histograms[1].observe(100.0);

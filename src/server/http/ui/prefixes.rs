@@ -44,7 +44,7 @@ struct Cached {
 }
 
 /// The total size of a prefix, and its largest children.
-struct Tree {
+struct PrefixTree {
     prefix: Bytes,
     keys: u64,
     bytes: u64,
@@ -130,7 +130,7 @@ impl Prefixes {
         self.running.lock().remove(&query);
     }
 
-    async fn count(&self, query: &Query, prefix: Bytes) -> Result<Tree, CallError> {
+    async fn count(&self, query: &Query, prefix: Bytes) -> Result<PrefixTree, CallError> {
         let mut usage = Usage::new(ROWS_MAX);
         let mut request = ListChildrenRequest {
             prefix,
@@ -153,7 +153,7 @@ impl Prefixes {
             usage.add(page.children);
             tokio::time::sleep(started.elapsed() * PAUSE_FACTOR).await;
             if page.next_key.is_empty() {
-                return Ok(Tree {
+                return Ok(PrefixTree {
                     prefix: request.prefix,
                     keys: usage.keys,
                     bytes: usage.bytes,
@@ -166,7 +166,7 @@ impl Prefixes {
     }
 }
 
-impl Tree {
+impl PrefixTree {
     fn render(&self) -> Markup {
         let row = |name: Markup, keys, bytes| {
             html! {

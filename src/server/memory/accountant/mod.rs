@@ -15,8 +15,8 @@ use nezha_api::errors::{self, CallError};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::client::{Client, ClientId, Count, Counted};
-use super::fair_share::{Demand, Rounds};
+use super::connection::{ClientId, Connection, Count, Counted};
+use super::fair_share::{Demand, ShortageRounds};
 use super::ledger::{Grant, Ledger, PURPOSES, Purpose, RESERVE_SHARE};
 use super::limits::Limits;
 use crate::platform::{Mutex, MutexGuard};
@@ -47,7 +47,7 @@ pub struct Accountant {
     pub budget: u64,
     /// Maximum wait of [`Account::acquire`].
     wait: Duration,
-    state: Mutex<State>,
+    state: Mutex<AccountantState>,
     /// Copies of the state, for readers without the lock.
     is_exhausted: AtomicBool,
     account_count: AtomicU64,
@@ -56,7 +56,7 @@ pub struct Accountant {
     accounts: Mutex<BTreeMap<ClientId, Weak<OpenAccount>>>,
     /// By the id of the user.
     user_limits: Mutex<BTreeMap<u64, Limits>>,
-    rounds: Mutex<Rounds>,
+    rounds: Mutex<ShortageRounds>,
     /// The last result of [`Accountant::share`], and its time.
     last_share: Mutex<Option<(u64, Instant)>>,
     lease_bytes: OnceLock<Box<dyn Fn() -> u64 + Send + Sync>>,
@@ -67,7 +67,7 @@ pub struct Accountant {
 type Position = (bool, u64, u64);
 
 #[derive(Default)]
-struct State {
+struct AccountantState {
     ledger: Ledger,
     queues: [BTreeMap<Position, Waiter>; PURPOSES],
     arrivals: u64,
@@ -91,9 +91,9 @@ impl Accountant {
             node: node.to_owned(),
             budget,
             wait,
-            state: Mutex::new(State {
+            state: Mutex::new(AccountantState {
                 ledger: Ledger::new(budget),
-                ..State::default()
+                ..AccountantState::default()
             }),
             is_exhausted: AtomicBool::new(false),
             account_count: AtomicU64::new(0),
@@ -129,7 +129,7 @@ impl Accountant {
         let (address, name) = describe();
         let account = Arc::new(OpenAccount {
             accountant: self.clone(),
-            client: Arc::new(Client::new(id, address, name)),
+            client: Arc::new(Connection::new(id, address, name)),
         });
         accounts.insert(id, Arc::downgrade(&account));
         self.account_count.fetch_add(1, Ordering::Relaxed);
@@ -137,7 +137,7 @@ impl Accountant {
     }
 
     /// Returns the connections that have an account and are not cut off.
-    pub fn clients(&self) -> Vec<Arc<Client>> {
+    pub fn clients(&self) -> Vec<Arc<Connection>> {
         let open: Vec<_> = self.accounts.lock().values().filter_map(Weak::upgrade).collect();
         let clients = open.iter().map(|open| open.client.clone());
         clients.filter(|client| !client.cut_off.initialized()).collect()
@@ -174,7 +174,13 @@ impl Accountant {
         self.state.lock().ledger.by_purpose[purpose as usize]
     }
 
-    fn admit(&self, state: &State, client: &Client, purpose: Purpose, bytes: u64) -> Option<Grant> {
+    fn admit(
+        &self,
+        state: &AccountantState,
+        client: &Connection,
+        purpose: Purpose,
+        bytes: u64,
+    ) -> Option<Grant> {
         let total = client.get(Count::Memory) + bytes;
         if total <= SHARE_BYTES_MIN {
             return Some(Grant::of(purpose));
@@ -183,7 +189,7 @@ impl Accountant {
     }
 
     /// Enters the new size of a permit.
-    fn resize(&self, state: &mut State, client: &Client, grant: Grant, old: u64, new: u64) {
+    fn resize(&self, state: &mut AccountantState, client: &Connection, grant: Grant, old: u64, new: u64) {
         state.ledger.resize(grant, old, new);
         client.add(Count::Memory, new.wrapping_sub(old));
         if grant.purpose == Purpose::Buffer {
@@ -194,7 +200,7 @@ impl Accountant {
     }
 
     /// Gives memory to the tasks that may have it now, and releases the lock.
-    fn serve_waiters(&self, mut state: MutexGuard<'_, State>) {
+    fn serve_waiters(&self, mut state: MutexGuard<'_, AccountantState>) {
         let mut served = Vec::new();
         loop {
             let firsts = state.queues.iter().filter_map(BTreeMap::first_key_value);
@@ -228,7 +234,7 @@ pub struct Account(Arc<OpenAccount>);
 
 struct OpenAccount {
     accountant: Arc<Accountant>,
-    client: Arc<Client>,
+    client: Arc<Connection>,
 }
 
 impl Drop for OpenAccount {
@@ -246,9 +252,9 @@ impl Drop for OpenAccount {
 }
 
 impl Deref for Account {
-    type Target = Arc<Client>;
+    type Target = Arc<Connection>;
 
-    fn deref(&self) -> &Arc<Client> {
+    fn deref(&self) -> &Arc<Connection> {
         &self.0.client
     }
 }
@@ -404,7 +410,7 @@ impl Account {
         errors::overloaded(&self.accountant().node, self.cut_off.wait().await, RETRY_AFTER)
     }
 
-    fn enter(&self, state: &mut State, grant: Grant, bytes: u64) -> Permit {
+    fn enter(&self, state: &mut AccountantState, grant: Grant, bytes: u64) -> Permit {
         self.accountant().resize(state, self, grant, 0, bytes);
         Permit(Arc::new(Reservation {
             account: self.clone(),
@@ -474,7 +480,7 @@ impl Permit {
 }
 
 impl Reservation {
-    fn resize(&self, mut state: MutexGuard<'_, State>, bytes: u64) {
+    fn resize(&self, mut state: MutexGuard<'_, AccountantState>, bytes: u64) {
         let (accountant, old) = (
             self.account.accountant(),
             self.bytes.swap(bytes, Ordering::Relaxed),

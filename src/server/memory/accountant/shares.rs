@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Accountant, CONNECTION_BYTES, SHARE_BYTES_MIN, State, Waiter};
-use crate::memory::client::{Client, Count};
+use super::{Accountant, AccountantState, CONNECTION_BYTES, SHARE_BYTES_MIN, Waiter};
+use crate::memory::connection::{Connection, Count};
 use crate::memory::fair_share::{Cause, Demand, Shortage, flooding, max_min_share, users_above_share};
 use crate::memory::ledger::Purpose;
 use crate::metrics::CLIENT_CUTOFFS;
@@ -17,7 +17,7 @@ use crate::platform::MutexGuard;
 const SHARE_LIFETIME: Duration = Duration::from_millis(50);
 
 impl Waiter {
-    pub(super) fn demand(&self, state: &State) -> Demand {
+    pub(super) fn demand(&self, state: &AccountantState) -> Demand {
         Demand {
             is_user_above_share: state.users_above_share.contains(&self.account.user()),
             held: self.account.get(Count::Memory),
@@ -83,7 +83,7 @@ impl Accountant {
 
     /// If the buffers exceed the budget, cuts off the connections with the most until the others have half.
     /// Spares connections within their share.
-    pub(super) fn limit_buffers(&self, state: MutexGuard<'_, State>) {
+    pub(super) fn limit_buffers(&self, state: MutexGuard<'_, AccountantState>) {
         let is_flooded = state.ledger.by_purpose[Purpose::Buffer as usize] > self.budget;
         drop(state);
         let Some(_rounds) = is_flooded.then(|| self.rounds.try_lock()).flatten() else {
@@ -98,7 +98,7 @@ impl Accountant {
     }
 
     /// Ends the connection of `client`, with a log line and a metric.
-    pub fn cut_off(&self, client: &Client, cause: Cause) {
+    pub fn cut_off(&self, client: &Connection, cause: Cause) {
         let (held_bytes, share_bytes, reason) = (client.get(Count::Memory), self.share(), cause.label());
         if client.cut_off.set(cause.explain(held_bytes, share_bytes)).is_ok() {
             CLIENT_CUTOFFS.with_label_values(&[reason]).inc();

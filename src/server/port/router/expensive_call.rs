@@ -15,7 +15,7 @@ use tokio::sync::{Notify, Semaphore};
 
 use crate::api::keyed_mutex::KeyedMutex;
 use crate::memory::admission::PermitSlot;
-use crate::memory::{Client, ClientId};
+use crate::memory::{ClientId, Connection};
 
 /// A call returns to the async workers if all its polls together have taken less.
 const CHEAP_TIME_MAX: Duration = Duration::from_millis(1);
@@ -48,7 +48,7 @@ impl Wake for NotifyWaker {
 pub(super) async fn run<T: Send + 'static>(
     mut call: BoxFuture<'static, T>,
     slot: &PermitSlot,
-    client: &Client,
+    client: &Connection,
 ) -> T {
     let inline = poll_fn(|cx| match call.poll_unpin(cx) {
         Poll::Pending if slot.is_expensive() => Poll::Ready(None),
@@ -63,7 +63,7 @@ pub(super) async fn run<T: Send + 'static>(
     }
 }
 
-async fn run_blocking<T: Send + 'static>(mut call: BoxFuture<'static, T>, client: &Client) -> T {
+async fn run_blocking<T: Send + 'static>(mut call: BoxFuture<'static, T>, client: &Connection) -> T {
     let woken = Arc::<NotifyWaker>::default();
     let mut spent = Duration::ZERO;
     loop {

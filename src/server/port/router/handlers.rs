@@ -26,7 +26,7 @@ use crate::api::{Services, etcd, pipeline};
 use crate::gate::any_method::{AnyMethod, RequestMessage};
 use crate::gate::auth::Authorization;
 use crate::gate::call_context::{CallContext, Origin};
-use crate::gate::methods::{self, Access, Method, Row};
+use crate::gate::methods::{self, Access, Method, MethodRules};
 use crate::gate::{Gate, ReplyFuture, erase_reply};
 use crate::memory::admission::{BodyKind, MessageLimit};
 use crate::memory::response_writer::trailers;
@@ -38,7 +38,7 @@ const REFLECTION_BYTES: u64 = 128 << 10;
 
 /// The handler of one method.
 pub(super) struct Handler {
-    pub(super) row: &'static Row,
+    pub(super) row: &'static MethodRules,
     pub(super) limit: MessageLimit,
     /// Whether a call may last without a limit.
     pub(super) is_endless: bool,
@@ -229,7 +229,7 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
         })
     });
 
-    let is_served = |row: &&Row| all.handlers.contains_key(row.paths[0]);
+    let is_served = |row: &&MethodRules| all.handlers.contains_key(row.paths[0]);
     assert!(methods::ROWS.iter().all(is_served), "each method needs a handler");
     all.handlers
 }
@@ -289,7 +289,7 @@ impl Registry {
         self.insert(&method.row, (method.access)(&Q::default()), serve);
     }
 
-    fn insert(&mut self, row: &'static Row, access: Access, serve: Serve) {
+    fn insert(&mut self, row: &'static MethodRules, access: Access, serve: Serve) {
         let services = self.services.clone();
         let limit = request_limit(row.size, services.kv.value_bytes_max);
         let handler = Arc::new(Handler {

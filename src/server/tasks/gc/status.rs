@@ -8,7 +8,7 @@ use nezha_gc::rate_limiter::UNBOUNDED;
 use nezha_store::history::HistoryReader;
 use nezha_store::{PinnedBy, StoreError, StoreStats};
 
-use super::worker::{GcWorker, Progress};
+use super::worker::{GcWorker, JobProgress};
 use crate::space::write_admission::{Space, WriteStalls};
 
 impl GcWorker {
@@ -70,7 +70,7 @@ impl GcWorker {
         );
         let (index_bytes, state) = (self.store.index_bytes()?, self.state());
         let job = state.running.as_ref().map(
-            |Progress {
+            |JobProgress {
                  job,
                  bytes_copied,
                  started,

@@ -98,7 +98,7 @@ pub(super) struct WorkerState {
     must_rotate: bool,
     /// The requested run has had its full job. Otherwise, writes during each full job could cause the next.
     full_job_started: bool,
-    pub(super) running: Option<Progress>,
+    pub(super) running: Option<JobProgress>,
     pub(super) extra_space: ExtraSpace,
     pub(super) jobs_finished: u64,
     pub(super) bytes_copied: u64,
@@ -110,7 +110,7 @@ pub(super) struct WorkerState {
 }
 
 #[derive(Debug)]
-pub(super) struct Progress {
+pub(super) struct JobProgress {
     pub(super) job: GcJob,
     pub(super) bytes_copied: u64,
     pub(super) started: Instant,
@@ -294,7 +294,7 @@ impl GcWorker {
         job: GcJob,
         store_number: u64,
     ) -> Result<RewriteStats, JobError> {
-        self.state().running = Some(Progress {
+        self.state().running = Some(JobProgress {
             job: job.clone(),
             bytes_copied: 0,
             started: Instant::now(),
@@ -309,7 +309,7 @@ impl GcWorker {
         state.jobs_finished += u64::from(stats.finished);
         drop(state);
         // The repair of a lost record is repeated without any result.
-        if let Some(Progress { job, started, .. }) = progress
+        if let Some(JobProgress { job, started, .. }) = progress
             && (job.reason != GcReason::Repair || stats != RewriteStats::default())
         {
             tracing::info!(

@@ -4,7 +4,7 @@ use nezha_store::Change;
 use nezha_store::index::{IndexEntry, ValueLocation};
 use nezha_vlog::Command;
 
-use crate::watch::event::Origin;
+use crate::watch::event::EventFiles;
 use crate::watch::{Hub, Watcher};
 
 impl Watcher {
@@ -52,6 +52,6 @@ impl Hub {
             old,
             new: Some(new),
         };
-        self.publish(vec![change], &Origin::of(&super_version), revision);
+        self.publish(vec![change], &EventFiles::of(&super_version), revision);
     }
 }

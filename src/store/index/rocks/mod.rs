@@ -45,7 +45,7 @@ const FLUSH_MARGIN_BYTES: u64 = 1 << 20;
 pub struct RocksIndex {
     db: DB,
     dir: PathBuf,
-    inner: Mutex<Inner>,
+    inner: Mutex<CachedState>,
     /// Reads only from memory.
     in_memory: ReadOptions,
     /// Size of the memtables at which RocksDB may flush them, in bytes.
@@ -61,7 +61,7 @@ pub struct RocksIndex {
 }
 
 /// Copy of the state records, so that reads of the state need no disk access.
-struct Inner {
+struct CachedState {
     state: AppliedState,
     live: LiveBytes,
     history_value_bytes: LiveBytes<BucketSegment>,
@@ -148,7 +148,7 @@ impl RocksIndex {
             committed_revision: AtomicU64::new(state.revision),
             committing_revision: AtomicU64::new(state.revision),
             dir,
-            inner: Mutex::new(Inner {
+            inner: Mutex::new(CachedState {
                 state,
                 live,
                 history_value_bytes,
@@ -194,7 +194,7 @@ impl RocksIndex {
             .unwrap_or(0))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, CachedState> {
         self.inner.lock()
     }
 }
@@ -395,13 +395,13 @@ impl Index for RocksIndex {
     }
 
     fn view(&self) -> Result<Box<dyn IndexView + '_>, IndexError> {
-        let snapshot = self.db.snapshot();
-        let state = read_state(&self.dir, |key| snapshot.get(key))?;
+        let rocks_snapshot = self.db.snapshot();
+        let state = read_state(&self.dir, |key| rocks_snapshot.get(key))?;
         Ok(Box::new(RocksView {
             db: &self.db,
             dir: &self.dir,
             history_rows: Mutex::default(),
-            snapshot,
+            rocks_snapshot,
             state,
         }))
     }

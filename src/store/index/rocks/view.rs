@@ -20,9 +20,9 @@ const LONG_SCAN_READAHEAD_BYTES: usize = 256 << 10;
 pub(super) struct RocksView<'a> {
     pub(super) dir: &'a Path,
     pub(super) db: &'a DB,
-    /// Created by the first seek in the history. It reads `snapshot`, so it must be dropped first.
+    /// Created by the first seek in the history. It reads `rocks_snapshot`, so it must be dropped first.
     pub(super) history_rows: Mutex<Option<DBRawIterator<'a>>>,
-    pub(super) snapshot: rocksdb::Snapshot<'a>,
+    pub(super) rocks_snapshot: rocksdb::Snapshot<'a>,
     pub(super) state: AppliedState,
 }
 
@@ -38,7 +38,7 @@ impl RocksView<'_> {
         }
         let mut options = scan_options(range);
         options.fill_cache(fill_cache);
-        let mut rows = self.snapshot.raw_iterator_opt(options);
+        let mut rows = self.rocks_snapshot.raw_iterator_opt(options);
         if range.reverse {
             rows.seek_to_last();
         } else {
@@ -54,7 +54,7 @@ impl RocksView<'_> {
                 let mut options = scan_options(range);
                 options.fill_cache(false);
                 options.set_readahead_size(LONG_SCAN_READAHEAD_BYTES);
-                rows = self.snapshot.raw_iterator_opt(options);
+                rows = self.rocks_snapshot.raw_iterator_opt(options);
                 if range.reverse {
                     rows.seek_for_prev(at)
                 } else {
@@ -81,7 +81,7 @@ impl IndexView for RocksView<'_> {
 
     fn get(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError> {
         let found = self
-            .snapshot
+            .rocks_snapshot
             .get_pinned(format::user_key(key))
             .map_err(|e| engine_error("get", self.dir, &e))?;
         found.map(|bytes| decode_entry(self.dir, &bytes)).transpose()
@@ -104,7 +104,7 @@ impl IndexView for RocksView<'_> {
     }
 
     fn system_row(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError> {
-        let found = self.snapshot.get(format::system_key(key));
+        let found = self.rocks_snapshot.get(format::system_key(key));
         Ok(found
             .map_err(|e| engine_error("get", self.dir, &e))?
             .map(Bytes::from))
@@ -115,7 +115,7 @@ impl IndexView for RocksView<'_> {
         options.set_iterate_range(format::system_key(start)..format::system_key(end));
         // A snapshot or a hash reads all leases, and must not evict the blocks of the keys.
         options.fill_cache(false);
-        let mut rows = self.snapshot.raw_iterator_opt(options);
+        let mut rows = self.rocks_snapshot.raw_iterator_opt(options);
         rows.seek_to_first();
         while rows
             .item()
@@ -144,7 +144,7 @@ impl IndexView for RocksView<'_> {
             let mut options = ReadOptions::default();
             options.set_iterate_range(format::history_key(oldest, b"")..format::history_key(u64::MAX, b""));
             planted!("bucket-dropped-under-reader" => return self.db.raw_iterator_opt(options));
-            options.set_snapshot(&self.snapshot);
+            options.set_snapshot(&self.rocks_snapshot);
             self.db.raw_iterator_opt(options)
         });
         let target = format::history_key(bucket, key);

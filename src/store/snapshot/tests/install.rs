@@ -1,4 +1,4 @@
-//! Goal: an import has the state of the exported store, and refuses each truncated or changed snapshot.
+//! Goal: an install has the state of the exported store, and refuses each truncated or changed snapshot.
 //! Method: a small store with each kind of item; a file, golden bytes, each truncation and each changed byte.
 
 use std::error::Error;
@@ -12,7 +12,7 @@ use nezha_vlog::fs::CrashFs;
 use nezha_vlog::{Command, Payload};
 
 use crate::index::{AppliedState, MapEngine, ScanRange};
-use crate::snapshot::format::{FrameWriter, Item, Row};
+use crate::snapshot::format::{FrameWriter, Item, SystemRecord};
 use crate::tests::fixture::{Fixture, RocksBelow};
 use crate::*;
 
@@ -65,18 +65,18 @@ fn exported() -> Vec<u8> {
     bytes
 }
 
-/// Imports `bytes` in short pieces.
-fn import(store: &Store, bytes: &[u8]) -> Result<StagedSnapshot, Box<dyn Error>> {
-    let mut import = store.import()?;
-    let written = bytes.chunks(7).try_for_each(|piece| import.write_all(piece));
-    let finished = import.finish();
+/// Stages `bytes` in short pieces.
+fn stage(store: &Store, bytes: &[u8]) -> Result<StagedSnapshot, Box<dyn Error>> {
+    let mut incoming = store.begin_install()?;
+    let written = bytes.chunks(7).try_for_each(|piece| incoming.write_all(piece));
+    let finished = incoming.finish();
     assert!(written.is_ok() || finished.is_err(), "finished after {written:?}");
     written?;
     Ok(finished?)
 }
 
 fn refusal(bytes: &[u8]) -> String {
-    import(&empty().store, bytes).err().expect("accepted").to_string()
+    stage(&empty().store, bytes).err().expect("accepted").to_string()
 }
 
 fn hash(store: &Store) -> [u8; 32] {
@@ -94,7 +94,7 @@ fn hash(store: &Store) -> [u8; 32] {
 }
 
 #[test]
-fn an_import_from_a_file_has_the_state_of_the_export() {
+fn an_install_from_a_file_has_the_state_of_the_export() {
     let dir = tempfile::tempdir().unwrap();
     let rocks = |name| {
         Fixture::open(
@@ -109,9 +109,9 @@ fn an_import_from_a_file_has_the_state_of_the_export() {
     let mut file = tempfile::tempfile().unwrap();
     export(&source.super_version(), BufWriter::new(&file), |_| ()).unwrap();
     file.rewind().unwrap();
-    let mut import = target.import().unwrap();
-    std::io::copy(&mut file, &mut import).unwrap();
-    target.install(&import.finish().unwrap()).unwrap();
+    let mut incoming = target.begin_install().unwrap();
+    std::io::copy(&mut file, &mut incoming).unwrap();
+    target.install(&incoming.finish().unwrap()).unwrap();
 
     assert_eq!(hash(&target), hash(&source));
     assert_eq!(hash(&target), hash(&filled(empty()).store), "the other engine");
@@ -137,7 +137,7 @@ fn golden_bytes() {
 #[test]
 fn each_truncation_and_each_changed_byte_is_refused() {
     let bytes = exported();
-    assert!(import(&empty().store, &bytes).is_ok());
+    assert!(stage(&empty().store, &bytes).is_ok());
     for at in 0..bytes.len() {
         assert_eq!(
             refusal(&bytes[..at]),
@@ -187,7 +187,10 @@ fn items_that_this_build_cannot_use_are_refused() {
         (vec![], "the state must be its first item"),
         (vec![state(0), state(0)], "occur once"),
         (vec![state(99)], "needs feature level 99"),
-        (vec![state(0), Item::Row(Row { key, value })], "invalid row"),
+        (
+            vec![state(0), Item::Row(SystemRecord { key, value })],
+            "invalid row",
+        ),
     ] {
         let mut bytes = Vec::new();
         let mut frames = FrameWriter::start(&mut bytes).unwrap();
@@ -210,7 +213,7 @@ fn a_huge_frame_is_refused_before_it_is_buffered() {
 #[test]
 fn a_key_without_its_lease_is_refused() {
     let (complete, mut bytes) = (exported(), Vec::new());
-    let (mut input, mut reader) = (&complete[..], crate::snapshot::format::FrameReader::default());
+    let (mut input, mut reader) = (&complete[..], crate::snapshot::format::SnapshotFrames::default());
     let mut frames = FrameWriter::start(&mut bytes).unwrap();
     while let Some((item, record)) = reader.read(&mut input).unwrap() {
         if !matches!(item, Item::Row(_) | Item::End(())) {

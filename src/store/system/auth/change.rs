@@ -6,7 +6,7 @@ use nezha_api::log::auth_change::Change;
 
 use super::rows::{NAME_BYTES_MAX, ROOT, Role, User};
 use super::state::AuthState;
-use crate::system::row::{Row, SystemBatch};
+use crate::system::row::{SystemBatch, SystemRow};
 use crate::txn::AuthError::{self, Invalid};
 use crate::txn::key_range;
 
@@ -124,7 +124,7 @@ fn require(condition: bool, error: AuthError) -> Result<(), AuthError> {
     condition.then_some(()).ok_or(error)
 }
 
-fn put(rows: &mut SystemBatch<'_>, name: &str, row: impl Row) -> Result<(), AuthError> {
+fn put(rows: &mut SystemBatch<'_>, name: &str, row: impl SystemRow) -> Result<(), AuthError> {
     require(
         name.len() <= NAME_BYTES_MAX,
         Invalid("name too long: limit 255 bytes"),

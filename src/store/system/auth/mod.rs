@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 
 use super::import::ImportState;
 use super::lease;
-use super::row::{Row, SystemBatch};
+use super::row::{SystemBatch, SystemRow};
 use crate::index::{Index, IndexError, WriteSet};
 use crate::txn::{AuthError, CommandError};
 

@@ -3,7 +3,7 @@
 use nezha_api::etcd::Permission;
 use nezha_api::log::{Secret, TokenKey};
 
-use crate::system::row::Row;
+use crate::system::row::SystemRow;
 
 /// Name of the administrator, and of the role that has all permissions.
 pub const ROOT: &str = "root";
@@ -63,7 +63,7 @@ impl Role {
     }
 }
 
-impl Row for Settings {
+impl SystemRow for Settings {
     const TABLE: u8 = 4;
     const NAME: &str = "auth";
 
@@ -72,7 +72,7 @@ impl Row for Settings {
     }
 }
 
-impl Row for User {
+impl SystemRow for User {
     const TABLE: u8 = 5;
     const NAME: &str = "users";
 
@@ -81,7 +81,7 @@ impl Row for User {
     }
 }
 
-impl Row for Role {
+impl SystemRow for Role {
     const TABLE: u8 = 6;
     const NAME: &str = "roles";
 

@@ -13,7 +13,7 @@ use super::key_set::KeySet;
 use super::need::Action;
 use super::rows::{ROOT, Role, Settings, User};
 use crate::index::{Index, IndexError, IndexView};
-use crate::system::row::{Row, decode, invalid_row};
+use crate::system::row::{SystemRow, decode, invalid_row};
 use crate::txn::{AuthError, key_range};
 
 /// Users and roles.
@@ -176,7 +176,7 @@ impl AuthState {
 }
 
 /// Replaces a row of `rows`. Returns its name, and the old row or an empty one.
-fn replace<'a, R: Row>(
+fn replace<'a, R: SystemRow>(
     rows: &mut BTreeMap<String, R>,
     key: &'a [u8],
     value: Option<&[u8]>,

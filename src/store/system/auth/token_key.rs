@@ -11,7 +11,7 @@ use nezha_api::log::request::Request;
 use prost::Message;
 
 use super::rows::Settings;
-use crate::system::row::Row;
+use crate::system::row::SystemRow;
 
 /// Returns a random key. It is private if `former_members` is set.
 pub fn generate(former_members: Option<u64>) -> TokenKey {

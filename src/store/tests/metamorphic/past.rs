@@ -70,7 +70,7 @@ pub(super) fn check_past(
 
 /// Installs a snapshot of `source`, as a transfer does.
 pub(super) fn receive(store: &Store, source: &Store) -> Result<(), Box<dyn Error>> {
-    let mut import = store.import()?;
-    export(&source.super_version(), &mut import, |_| ())?;
-    Ok(store.install(&import.finish()?)?)
+    let mut incoming = store.begin_install()?;
+    export(&source.super_version(), &mut incoming, |_| ())?;
+    Ok(store.install(&incoming.finish()?)?)
 }

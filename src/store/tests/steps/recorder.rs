@@ -145,11 +145,11 @@ pub struct Recorder {
     pub disk: CrashFs,
     pub engine: Arc<MapEngine>,
     check: Check,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<RecorderState>>,
 }
 
 #[derive(Default)]
-struct State {
+struct RecorderState {
     /// `None`: do not record.
     phase: Option<Phase>,
     counts: Counts,
@@ -165,9 +165,9 @@ impl fmt::Debug for Recorder {
 impl Recorder {
     /// Creates a recorder for `disk` and `engine`. `seed` determines the state after each crash.
     pub fn new(disk: CrashFs, engine: Arc<MapEngine>, seed: u64, check: Check) -> Recorder {
-        let state = State {
+        let state = RecorderState {
             crashes: seed << 32,
-            ..State::default()
+            ..RecorderState::default()
         };
         Recorder {
             disk,
@@ -234,7 +234,7 @@ impl Recorder {
         }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, RecorderState> {
         self.state.lock()
     }
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::{
-    driver::{Driver, Row},
+    driver::{Driver, ScannedRecord},
     errors::OpError,
 };
 
@@ -74,7 +74,7 @@ impl Driver for Arc<Fake> {
         Ok(self.rows.lock().get(&key).cloned())
     }
 
-    async fn scan(&mut self, start: Bytes, end: Bytes, limit: u64) -> Result<Vec<Row>, OpError> {
+    async fn scan(&mut self, start: Bytes, end: Bytes, limit: u64) -> Result<Vec<ScannedRecord>, OpError> {
         self.receive().await;
         let rows = self.rows.lock();
         let found = rows.range(start..end).take(limit as usize);

@@ -7,15 +7,15 @@ use std::fs::{File, TryLockError};
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
-use nezha_etcd_snapshot::{Error, Snapshot};
+use nezha_etcd_snapshot::{Error, EtcdSnapshot};
 use serde::Serialize;
 
 use crate::args::Format;
 use crate::context::Context;
 use crate::error::{CliError, Exit};
 use crate::output::{format_bytes, format_table, print, print_json};
-use source::{Source, SourceArgs};
-use target::Target;
+use source::{EtcdSource, SourceArgs};
+use target::ImportTarget;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -69,7 +69,7 @@ struct ImportJson {
 /// Runs the command.
 #[allow(clippy::disallowed_methods, reason = "opens no file of a member")]
 pub async fn run(context: &Context, args: ImportArgs) -> Result<(), CliError> {
-    let mut target = Target::connect(context).await?;
+    let mut target = ImportTarget::connect(context).await?;
     if args.abort {
         return target.abort().await;
     }
@@ -84,7 +84,7 @@ pub async fn run(context: &Context, args: ImportArgs) -> Result<(), CliError> {
         }
         (file, name, None)
     } else {
-        let source = Source::connect(context, args.source).await?;
+        let source = EtcdSource::connect(context, args.source).await?;
         (
             source.download().await?,
             "the snapshot of the source".to_owned(),
@@ -101,7 +101,7 @@ pub async fn run(context: &Context, args: ImportArgs) -> Result<(), CliError> {
             text: format!("cannot import {name}: {error}"),
         },
     };
-    let snapshot = Snapshot::open(file).map_err(read_error)?;
+    let snapshot = EtcdSnapshot::open(file).map_err(read_error)?;
     if !snapshot.has_checksum {
         if source.is_some() {
             return Err(read_error(Error::Checksum));

@@ -11,7 +11,7 @@ use nezha_api::etcd::event::EventType;
 use nezha_api::etcd::watch_request::RequestUnion;
 use nezha_api::etcd::{RangeRequest, WatchCreateRequest, WatchRequest};
 use nezha_client::{Client, ClientError, ClientOptions, ConnectorOptions, Dialer};
-use nezha_etcd_snapshot::{Lease, Snapshot};
+use nezha_etcd_snapshot::{EtcdSnapshot, Lease};
 use tonic::{Code, Status, Streaming};
 
 use crate::args::Endpoints;
@@ -48,14 +48,14 @@ pub struct SourceArgs {
 
 /// One member of the source. etcd serves snapshots and lists of leases without a read index, so each of them
 /// follows a linearizable read at the same member.
-pub struct Source<'a> {
+pub struct EtcdSource<'a> {
     context: &'a Context,
     client: Client,
     /// Result of [`auth_status`] before the snapshot.
     auth_status: Option<(bool, u64)>,
 }
 
-impl<'a> Source<'a> {
+impl<'a> EtcdSource<'a> {
     /// Connects to the first member that serves reads.
     pub async fn connect(context: &'a Context, args: SourceArgs) -> Result<Self, CliError> {
         let file = args.source_password_file.as_deref();
@@ -109,7 +109,7 @@ impl<'a> Source<'a> {
 
     /// Checks that the source still has the data of `snapshot`, except for leases that have ended, which it
     /// returns. They expire even if all clients have stopped.
-    pub async fn check_unchanged(&self, snapshot: &Snapshot) -> Result<Vec<Lease>, CliError> {
+    pub async fn check_unchanged(&self, snapshot: &EtcdSnapshot) -> Result<Vec<Lease>, CliError> {
         if auth_status(&self.client).await? != self.auth_status {
             return Err(changed("users or roles differ"));
         }

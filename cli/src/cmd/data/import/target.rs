@@ -15,7 +15,7 @@ use nezha_api::v1::{
 };
 use nezha_api::{DELETED_KEY_BYTES_MAX, DELETED_KEYS_MAX, SUBMESSAGES_MAX};
 use nezha_client::Client;
-use nezha_etcd_snapshot::{Lease, Snapshot};
+use nezha_etcd_snapshot::{EtcdSnapshot, Lease};
 use prost::Message;
 
 use crate::context::Context;
@@ -37,7 +37,7 @@ const CONCURRENT_STEPS: usize = 24;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The cluster that receives an import.
-pub struct Target<'a> {
+pub struct ImportTarget<'a> {
     context: &'a Context,
     client: Client,
     /// Has the limits of the cluster.
@@ -48,7 +48,7 @@ pub struct Target<'a> {
     lease_keys: HashMap<i64, u64>,
 }
 
-impl<'a> Target<'a> {
+impl<'a> ImportTarget<'a> {
     /// Connects to the cluster of --endpoints, and changes nothing.
     pub async fn connect(context: &'a Context) -> Result<Self, CliError> {
         // Unlike a status, this call waits for members that are still starting.
@@ -77,7 +77,7 @@ impl<'a> Target<'a> {
     /// Checks that the target accepts all `keys` of `snapshot`. Reads them only if it may refuse one.
     pub fn check_limits(
         &self,
-        snapshot: &Snapshot,
+        snapshot: &EtcdSnapshot,
         keys: impl Iterator<Item = Result<KeyValue, CliError>>,
     ) -> Result<(), CliError> {
         let (key_max, value_max) = (self.status.key_bytes_max, self.status.value_bytes_max);
@@ -120,7 +120,7 @@ impl<'a> Target<'a> {
     }
 
     /// Begins the import of `snapshot`. The target then has no keys and leases, and rejects other clients.
-    pub async fn begin(&mut self, snapshot: &Snapshot) -> Result<(), CliError> {
+    pub async fn begin(&mut self, snapshot: &EtcdSnapshot) -> Result<(), CliError> {
         let (last, auth) = (&mut self.last_step, snapshot.auth.clone());
         (last.key_count, last.lease_count) = (snapshot.key_count, snapshot.leases.len() as u64);
         last.enable_auth = auth.enabled;

@@ -26,7 +26,7 @@ use crate::context::Context;
 use crate::error::{CliError, Exit, exit_of};
 use crate::output::{format_bytes, progress_bar, show};
 use batch::{CONCURRENT_LEASES, TXN_PUTS_MAX, is_key_error, pair_bytes, write_first};
-use rows::{Row, Rows};
+use rows::{InputRow, Rows};
 
 const EXAMPLES: &str = r#"Examples:
   kvctl scan user/ -w jsonl > users.jsonl && kvctl load users.jsonl
@@ -70,14 +70,14 @@ struct Counts {
 
 /// The rows of one key in a page.
 #[derive(Default)]
-struct Origin {
+struct KeyRows {
     first_line: u64,
     last_line: u64,
     rows: u64,
     bytes: u64,
 }
 
-fn count_rows(origins: &[Origin]) -> u64 {
+fn count_rows(origins: &[KeyRows]) -> u64 {
     origins.iter().map(|origin| origin.rows).sum()
 }
 
@@ -166,7 +166,7 @@ impl Loader<'_> {
     }
 
     /// Removes the rows whose leases do not exist. A refused put would still append its value to the log.
-    async fn skip_ended_leases(&self, page: &mut Vec<Row>) -> Result<(), ClientError> {
+    async fn skip_ended_leases(&self, page: &mut Vec<InputRow>) -> Result<(), ClientError> {
         if self.has_ended.borrow().len() > CACHED_LEASES_MAX {
             self.has_ended.borrow_mut().clear();
         }
@@ -192,8 +192,8 @@ impl Loader<'_> {
     async fn write_batch<'a>(
         &self,
         mut pairs: &[KeyValue],
-        mut origins: &'a [Origin],
-    ) -> Result<(), (&'a Origin, ClientError)> {
+        mut origins: &'a [KeyRows],
+    ) -> Result<(), (&'a KeyRows, ClientError)> {
         let mut retries = 0;
         while let Some(first) = origins.first() {
             let live = pairs.iter().take_while(|pair| !self.is_expired(pair)).count();
@@ -253,12 +253,12 @@ impl Loader<'_> {
 }
 
 /// Returns the last pair of each key and its rows, in the order of their first lines.
-fn deduplicate(page: Vec<Row>) -> (Vec<KeyValue>, Vec<Origin>) {
+fn deduplicate(page: Vec<InputRow>) -> (Vec<KeyValue>, Vec<KeyRows>) {
     let (mut positions, mut keys) = (HashMap::with_capacity(page.len()), Vec::new());
     for (pair, line) in page {
         let position = *positions.entry(pair.key.clone()).or_insert(keys.len());
         if position == keys.len() {
-            keys.push((KeyValue::default(), Origin::default()));
+            keys.push((KeyValue::default(), KeyRows::default()));
             keys[position].1.first_line = line;
         }
         let (last, origin) = &mut keys[position];

@@ -23,7 +23,7 @@ const PAGE_BYTES_MAX: usize = 4 << 20;
 const LINE_BYTES_MAX: u64 = 6 * VALUE_BYTES_CEILING as u64 + (1 << 20);
 
 /// A key with its value and lease, and the number of its line.
-pub type Row = (KeyValue, u64);
+pub type InputRow = (KeyValue, u64);
 
 #[derive(Deserialize)]
 #[serde(expecting = "an object with a key and a value")]
@@ -39,7 +39,7 @@ struct RowJson {
 
 /// The rows of the input, up to its end or its first invalid line.
 pub struct Rows {
-    queue: mpsc::Receiver<(Row, Option<OwnedSemaphorePermit>)>,
+    queue: mpsc::Receiver<(InputRow, Option<OwnedSemaphorePermit>)>,
     thread: JoinHandle<Result<(), CliError>>,
 }
 
@@ -74,7 +74,7 @@ impl Rows {
     }
 
     /// Waits for a row, and returns all rows that were read; none at the end.
-    pub async fn next_page(&mut self) -> Vec<Row> {
+    pub async fn next_page(&mut self) -> Vec<InputRow> {
         let mut page = Vec::new();
         self.queue.recv_many(&mut page, PAGE_ROWS_MAX).await;
         page.into_iter().map(|(row, _permit)| row).collect()

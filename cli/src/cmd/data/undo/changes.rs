@@ -29,24 +29,24 @@ pub struct ChangesArgs {
 }
 
 /// A key at both revisions. A row is `None` if the key does not exist.
-pub struct Change {
+pub struct KeyDiff {
     pub key: Bytes,
     pub old: Option<Row>,
     pub new: Option<Row>,
 }
 
 /// The changes of a prefix between two fixed revisions.
-pub struct Changes {
+pub struct PrefixDiff {
     client: Client,
     pub prefix: Bytes,
     pub old_revision: u64,
     new_revision: u64,
 }
 
-impl Changes {
+impl PrefixDiff {
     /// Selects the changes up to the current revision. All reads are linearizable, so a lagging follower
     /// first applies this revision.
-    pub async fn select(context: &Context, args: &ChangesArgs) -> Result<Changes, CliError> {
+    pub async fn select(context: &Context, args: &ChangesArgs) -> Result<PrefixDiff, CliError> {
         let prefix = Bytes::from(context.key(&args.prefix)?);
         let old_revision = args.past.revision(context).await?;
         if old_revision == 0 {
@@ -61,7 +61,7 @@ impl Changes {
             ..ScanRequest::default()
         });
         scan.next().await?;
-        Ok(Changes {
+        Ok(PrefixDiff {
             client: context.client.clone(),
             prefix,
             old_revision,
@@ -75,13 +75,13 @@ impl Changes {
         &self,
         deleted_values: bool,
         bar: &ProgressBar,
-        mut visit: impl AsyncFnMut(Change) -> Result<(), CliError>,
+        mut visit: impl AsyncFnMut(KeyDiff) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
-        let needs_values = |change: &&Change| match (&change.old, &change.new) {
+        let needs_values = |change: &&KeyDiff| match (&change.old, &change.new) {
             (Some(old), Some(new)) => old.metadata != new.metadata,
             (old, _) => old.is_some() && deleted_values,
         };
-        let mut compare = async |change: Change| {
+        let mut compare = async |change: KeyDiff| {
             bar.inc(1);
             match (&change.old, &change.new) {
                 (Some(old), Some(new)) if old.value == new.value => Ok(()),
@@ -113,8 +113,8 @@ impl Changes {
         }
     }
 
-    fn cursors(&self, start: Bytes, end: Bytes, keys_only: bool) -> [Cursor; 2] {
-        [self.old_revision, self.new_revision].map(|revision| Cursor {
+    fn cursors(&self, start: Bytes, end: Bytes, keys_only: bool) -> [PageReader; 2] {
+        [self.old_revision, self.new_revision].map(|revision| PageReader {
             page: VecDeque::new(),
             next_page: Some(ScanRequest {
                 prefix: self.prefix.clone(),
@@ -130,23 +130,23 @@ impl Changes {
     }
 
     /// Returns the next key that exists at either revision.
-    async fn next_key(&self, [old, new]: &mut [Cursor; 2]) -> Result<Option<Change>, ClientError> {
+    async fn next_key(&self, [old, new]: &mut [PageReader; 2]) -> Result<Option<KeyDiff>, ClientError> {
         let (old_key, new_key) = tokio::try_join!(old.peek(&self.client), new.peek(&self.client))?;
         let Some(key) = old_key.into_iter().chain(new_key).min().cloned() else {
             return Ok(None);
         };
         let [old, new] = [old, new].map(|cursor| cursor.page.pop_front_if(|row| row.key == key));
-        Ok(Some(Change { key, old, new }))
+        Ok(Some(KeyDiff { key, old, new }))
     }
 }
 
 /// Reads a range in whole pages, because an open scan could expire while the other cursor advances.
-struct Cursor {
+struct PageReader {
     page: VecDeque<Row>,
     next_page: Option<ScanRequest>,
 }
 
-impl Cursor {
+impl PageReader {
     async fn peek(&mut self, client: &Client) -> Result<Option<&Bytes>, ClientError> {
         if let Some(mut request) = self.next_page.take_if(|_| self.page.is_empty()) {
             let mut scan = client.scan(request.clone());

@@ -1,7 +1,7 @@
 use clap::Args;
 use serde_json::json;
 
-use super::changes::{Change, Changes, ChangesArgs};
+use super::changes::{ChangesArgs, KeyDiff, PrefixDiff};
 use crate::args::Format;
 use crate::context::Context;
 use crate::error::CliError;
@@ -27,7 +27,7 @@ pub struct DiffArgs {
 
 /// Prints the changes as it finds them.
 pub async fn run(context: &Context, args: DiffArgs) -> Result<(), CliError> {
-    let changes = Changes::select(context, &args.changes).await?;
+    let changes = PrefixDiff::select(context, &args.changes).await?;
     let bar = progress_bar(context, "diff: {pos} keys compared, {elapsed}", 0);
     let mut is_first = true;
     let show = async |change| {
@@ -48,7 +48,7 @@ pub async fn run(context: &Context, args: DiffArgs) -> Result<(), CliError> {
 }
 
 /// Returns whole lines, because the progress bar would overwrite an unfinished one.
-fn format_change(context: &Context, change: &Change, is_first: bool) -> String {
+fn format_change(context: &Context, change: &KeyDiff, is_first: bool) -> String {
     let [old, new] = [&change.old, &change.new].map(|row| Some(row.as_ref()?.metadata?.mod_revision));
     let kind = match (old, new) {
         (None, _) => "added",

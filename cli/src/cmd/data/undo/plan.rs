@@ -10,7 +10,7 @@ use prost::Message;
 use prost::bytes::Bytes;
 use tempfile::SpooledTempFile;
 
-use super::changes::{Change, Changes};
+use super::changes::{KeyDiff, PrefixDiff};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::progress_bar;
@@ -57,7 +57,7 @@ pub struct Plan {
 
 impl Plan {
     /// Reads the old values. Lists the first steps and all skipped keys on stderr.
-    pub async fn build(context: &Context, changes: &Changes) -> Result<Plan, CliError> {
+    pub async fn build(context: &Context, changes: &PrefixDiff) -> Result<Plan, CliError> {
         let bar = progress_bar(context, "revert: {pos} keys compared, {elapsed}", 0);
         let mut leases = LeaseCache::default();
         let mut plan = Plan {
@@ -68,7 +68,7 @@ impl Plan {
             leased: 0,
             txn_bytes: 0,
         };
-        let add = async |Change { key, old, new }| {
+        let add = async |KeyDiff { key, old, new }| {
             let current = new.and_then(|row| row.metadata).unwrap_or_default();
             let step = Step {
                 key,

@@ -11,7 +11,7 @@ use nezha_client::ClientError;
 use nezha_support::errln;
 use serde::Serialize;
 
-use super::changes::{Changes, ChangesArgs};
+use super::changes::{ChangesArgs, PrefixDiff};
 use super::plan::{LeaseCache, Plan, Step};
 use crate::cmd::data::del::{delete_request, select};
 use crate::context::Context;
@@ -50,7 +50,7 @@ pub struct RevertArgs {
 }
 
 #[derive(Default, Serialize)]
-struct Outcome {
+struct RevertOutcome {
     reverted: usize,
     skipped: usize,
     conflicts: usize,
@@ -76,7 +76,7 @@ pub async fn run(context: &Context, args: RevertArgs) -> Result<(), CliError> {
 }
 
 async fn revert(context: &Context, args: RevertArgs) -> Result<(), CliError> {
-    let changes = Changes::select(context, &args.changes).await?;
+    let changes = PrefixDiff::select(context, &args.changes).await?;
     let plan = Plan::build(context, &changes).await?;
     let (old_revision, skipped) = (changes.old_revision, plan.skipped);
     let (puts, deletes) = (plan.steps - plan.deletes, plan.deletes);
@@ -87,10 +87,10 @@ async fn revert(context: &Context, args: RevertArgs) -> Result<(), CliError> {
             plan.leased
         );
     }
-    let mut outcome = Outcome {
+    let mut outcome = RevertOutcome {
         skipped,
         old_revision,
-        ..Outcome::default()
+        ..RevertOutcome::default()
     };
     if plan.steps > 0 {
         let keys_max = probe_txn_keys(context, &changes.prefix, plan.steps).await?;
@@ -163,7 +163,7 @@ async fn execute(
     plan: Plan,
     keys_max: usize,
     bytes_max: usize,
-    outcome: &mut Outcome,
+    outcome: &mut RevertOutcome,
 ) -> Result<(), CliError> {
     let template = "revert: {bar:30} {pos} of {len} keys, {elapsed}";
     let bar = progress_bar(context, template, plan.steps as u64);
@@ -186,7 +186,7 @@ async fn write(
     context: &Context,
     mut batch: Vec<Step>,
     bar: &ProgressBar,
-    outcome: &mut Outcome,
+    outcome: &mut RevertOutcome,
 ) -> Result<(), ClientError> {
     while !batch.is_empty() {
         context.progress.set(outcome.incomplete(batch.len()));
@@ -231,7 +231,7 @@ async fn write(
     Ok(())
 }
 
-impl Outcome {
+impl RevertOutcome {
     /// Describes an unfinished revert. Names the revision, because that of a relative time would change.
     fn incomplete(&self, unknown: usize) -> String {
         format!(

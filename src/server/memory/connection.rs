@@ -31,7 +31,7 @@ impl ClientId {
     }
 }
 
-/// A counter of a [`Client`].
+/// A counter of a [`Connection`].
 #[derive(Debug, Clone, Copy)]
 pub enum Count {
     /// Bytes of its permits.
@@ -70,13 +70,13 @@ pub fn host_of(address: SocketAddr) -> IpAddr {
 
 /// A connection of a client.
 #[derive(Debug)]
-pub struct Client {
+pub struct Connection {
     pub id: ClientId,
     /// Address and port of the client.
     pub address: String,
     /// Common name in the certificate of the client; empty without one.
     pub name: String,
-    /// See [`Client::user`].
+    /// See [`Connection::user`].
     pub user_id: AtomicU64,
     /// Revision of the login of this user; 0 for a certificate.
     pub login_revision: AtomicU64,
@@ -90,7 +90,7 @@ pub struct Client {
     counts: [AtomicU64; Count::Watches as usize + 1],
 }
 
-impl Client {
+impl Connection {
     pub(super) fn new(id: ClientId, address: String, name: String) -> Self {
         Self {
             id,
@@ -145,7 +145,7 @@ impl Client {
 /// A part of a counter, which is subtracted when it is dropped.
 #[derive(Debug)]
 pub struct Counted {
-    client: Arc<Client>,
+    client: Arc<Connection>,
     count: Count,
     amount: u64,
 }

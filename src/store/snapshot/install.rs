@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use bytes::Bytes;
 
-use super::format::{FrameReader, Item};
+use super::format::{Item, SnapshotFrames};
 use super::stager::{SnapshotStager, StagedSnapshot, invalid};
 use crate::Store;
 use crate::error::StoreError;
@@ -15,12 +15,12 @@ use crate::index::{AppliedState, IndexError};
 /// Receives the bytes of a snapshot in pieces of any length, for example from [`io::copy`].
 ///
 /// A write fails with a [`StoreError`], which is `InvalidSnapshot` with the offset of the frame if the bytes
-/// are corrupt. All later calls then fail too. If this is dropped before [`SnapshotImport::finish`],
+/// are corrupt. All later calls then fail too. If this is dropped before [`SnapshotInstall::finish`],
 /// [`Store::delete_obsolete_files`] deletes its files.
 ///
 /// Memory: one value, one batch of index entries, and a write buffer. Blocking: every method, and the drop.
-pub struct SnapshotImport {
-    frames: FrameReader,
+pub struct SnapshotInstall {
+    frames: SnapshotFrames,
     stager: SnapshotStager,
     phase: Phase,
     /// The applied state of the exported store.
@@ -39,10 +39,10 @@ enum Phase {
 }
 
 impl Store {
-    /// Starts an import into a new directory next to the live store. Blocking.
-    pub fn import(&self) -> Result<SnapshotImport, StoreError> {
-        Ok(SnapshotImport {
-            frames: FrameReader::default(),
+    /// Starts to install a snapshot into a new directory next to the live store. Blocking.
+    pub fn begin_install(&self) -> Result<SnapshotInstall, StoreError> {
+        Ok(SnapshotInstall {
+            frames: SnapshotFrames::default(),
             stager: self.stage()?,
             phase: Phase::BeforeState,
             state: AppliedState::default(),
@@ -52,14 +52,14 @@ impl Store {
     }
 }
 
-impl SnapshotImport {
+impl SnapshotInstall {
     /// Completes and syncs the staged store, for [`Store::install`].
     ///
     /// Errors: `InvalidSnapshot` if the snapshot is truncated or inconsistent; errors of the disk.
     pub fn finish(self) -> Result<StagedSnapshot, StoreError> {
         match self.phase {
             Phase::Ended => self.stager.finish(self.state),
-            Phase::Failed => Err(invalid("its import has failed".to_owned())),
+            Phase::Failed => Err(invalid("its install has failed".to_owned())),
             _ => Err(invalid(format!("it is truncated after {} bytes", self.received))),
         }
     }
@@ -69,7 +69,7 @@ impl SnapshotImport {
         while !input.is_empty() {
             match self.phase {
                 Phase::Ended => return Err(invalid("bytes follow its end".to_owned())),
-                Phase::Failed => return Err(invalid("its import has failed".to_owned())),
+                Phase::Failed => return Err(invalid("its install has failed".to_owned())),
                 Phase::BeforeState | Phase::AfterState => {}
             }
             if let Some((item, record)) = self.frames.read(&mut input).map_err(invalid)? {
@@ -113,7 +113,7 @@ impl SnapshotImport {
     }
 }
 
-impl Write for SnapshotImport {
+impl Write for SnapshotInstall {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let Err(mut error) = self.stage_frames(bytes) else {
             return Ok(bytes.len());
@@ -125,7 +125,7 @@ impl Write for SnapshotImport {
         Err(io::Error::other(error))
     }
 
-    /// Does nothing: only [`SnapshotImport::finish`] makes the store durable.
+    /// Does nothing: only [`SnapshotInstall::finish`] makes the store durable.
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
