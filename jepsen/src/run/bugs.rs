@@ -236,7 +236,6 @@ impl Recipe {
             disk_mib: 512,
             tls: false,
             dir: dir.to_owned(),
-            keep: false,
             quiet: true,
         }
     }

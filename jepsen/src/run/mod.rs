@@ -145,13 +145,6 @@ fn play(context: &RunContext<'_>, dir: &Path) -> Result<PhaseResults> {
                     .harness_failures
                     .push(format!("cannot check the backup: {error:#}"));
             }
-            if options.keep
-                && let Err(error) = keep(own.cluster(), &dir.join("data"))
-            {
-                results
-                    .harness_failures
-                    .push(format!("cannot keep the data directories: {error:#}"));
-            }
             Ok(results)
         });
         let results = stage.join();
@@ -176,17 +169,6 @@ fn find_unexplained_corruption(cluster: &IsolatedCluster, results: &mut PhaseRes
             let text = format!("corrupt data on {name} without an injected fault: {line}");
             results.findings.push(stage::finding("corruption", text));
         }
-    }
-    Ok(())
-}
-
-/// Copies the data directories of all members.
-fn keep(cluster: &IsolatedCluster, to: &Path) -> Result<()> {
-    std::fs::create_dir_all(to).with_context(|| format!("cannot create {}", to.display()))?;
-    for (member, name) in cluster.names().iter().enumerate() {
-        let from = cluster.data_dir(member)?;
-        let to = to.join(name);
-        crate::cluster::command::run("cp", &["-a".as_ref(), from.as_os_str(), to.as_os_str()])?;
     }
     Ok(())
 }

@@ -68,9 +68,6 @@ pub struct Options {
     /// Directory for the results of the run
     #[arg(long, default_value = "target/jepsen", value_name = "DIR")]
     pub dir: PathBuf,
-    /// Keep the data directories of the members
-    #[arg(long)]
-    pub keep: bool,
     /// Print only the result
     #[arg(long)]
     pub quiet: bool,
