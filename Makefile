@@ -108,7 +108,7 @@ package: deps-package
 
 # Installs and tests the files of a release. `make test-systems` does the same with target/release.
 package-test: package
-	python3 -B deploy/test/package_test.py target/package
+	python3 -B tests/e2e/deploy/test_package.py target/package
 
 # The fault harness, kvctl, and a kvd with planted bugs, in target/debug.
 tools: deps-lint

@@ -80,13 +80,13 @@ DOCKER = Need(
 SYSTEMD = Need(
     "the package dpkg-dev, and containers that can mount their own cgroup",
     """dpkg-shlibdeps --version
-    deploy/package/machines.sh probe""",
+    tests/e2e/deploy/machines.sh probe""",
 )
 ACTIONLINT = Need("conda, which installs actionlint", "target/actionlint/bin/actionlint -version")
 RUSTFMT = Need("rustfmt (rustup component add rustfmt)", "cargo fmt --version")
 CLIPPY = Need("clippy (rustup component add clippy)", "cargo clippy --version")
 GIT = Need("git, and a clone instead of an archive", "git ls-files --error-unmatch Makefile")
-RELEASE = Need("a clone with the commit of the last release", 'eval "$(grep ^COMMIT= tests/releases/build.sh)"; git cat-file -e "$COMMIT"')
+RELEASE = Need("a clone with the commit of the last release", 'eval "$(grep ^COMMIT= tests/e2e/releases/build.sh)"; git cat-file -e "$COMMIT"')
 OPENSSL = Need("the package openssl", "openssl version")
 PLOTS = Need("the packages python3-jinja2 and python3-matplotlib", "deploy/setup/python.sh -c 'import jinja2, matplotlib'")
 PROMETHEUS = Need("the packages prometheus and curl", "prometheus --version; promtool --version; curl --version")
@@ -97,7 +97,7 @@ ETCDCTL = Need("the package etcd-client", "command -v etcdctl || etcdctl")
 GO = Need("the packages golang-go and golang-etcd-server-dev", "go version; ls /usr/share/gocode/src/go.etcd.io/etcd/tests/e2e")
 POSTGRESQL = Need(
     "the package postgresql, Patroni from PyPI, and root that can become the user postgres",
-    "tests/postgresql/isolate.sh true; ls target/patroni/installed-*",
+    "tests/e2e/postgresql/isolate.sh true; ls target/patroni/installed-*",
 )
 KUBERNETES = Need(
     "conda, which installs Kubernetes, or KUBERNETES_DIR (docs/internals/testing.md)",

@@ -138,7 +138,7 @@ def python(script, *needs, **more):
 
 
 def docs_test(group, *needs, **more):
-    return python(f"deploy/test/docs_test.py {group}", *needs, **more)
+    return python(f"tests/e2e/docs/blocks.py {group}", *needs, **more)
 
 
 def verify(job):
@@ -179,38 +179,38 @@ def bugs(job):
 
 def containers(job):
     needs = [machine.DOCKER, machine.MOUNTS]
-    yield Task("deploy/test/build.sh", needs, "images", locks=["cargo", "docker"])
-    yield python(f"deploy/test/cluster_test.py {job.choose('', '--pick 3')}", *needs, after=["images", "tests"], slots=2)
+    yield Task("tests/e2e/deploy/images.sh", needs, "images", locks=["cargo", "docker"])
+    yield python(f"tests/e2e/deploy/test_containers.py {job.choose('', '--pick 3')}", *needs, after=["images", "tests"], slots=2)
 
 
 def etcd(job):
-    yield python("tests/etcd/compare_test.py", machine.ETCD)
-    yield python(f"tests/etcd/compare.py --calls {job.choose(30_000, 1500)}", machine.ETCD)
-    yield python("tests/etcd/etcdctl.py", machine.ETCD, machine.ETCDCTL)
-    yield python("tests/etcd/etcdctl_watches.py", machine.ETCD)
-    yield python("tests/etcd/gateway_client.py", machine.ETCD3GW)
+    yield python("tests/e2e/etcd/compare_test.py", machine.ETCD)
+    yield python(f"tests/e2e/etcd/test_compare.py --calls {job.choose(30_000, 1500)}", machine.ETCD)
+    yield python("tests/e2e/etcd/test_etcdctl.py", machine.ETCD, machine.ETCDCTL)
+    yield python("tests/e2e/etcd/test_etcdctl_watches.py", machine.ETCD)
+    yield python("tests/e2e/etcd/test_etcd3gw.py", machine.ETCD3GW)
 
 
 def migration(job):
-    yield python("tests/releases/check.py")
+    yield python("tests/e2e/releases/test_data.py")
     scripts = ["conversions.py", "snapshot.py", "flags.py"]
     scripts += [f"kvctl_import.py {cases}" for cases in ("changes files users", "full_lease", "faults")]
     members = ("comparison", "habit_replace habit_kubeadm", "update unstarted", "promotion auto_membership", "mixed", "mixed_tls")
     scripts += [f"members.py {cases}" for cases in members]
     for script in job.choose(scripts, random.Random(SEED).sample(scripts, 2)):
-        command = f"NEZHA_SEED={os.environ.get('NEZHA_SEED', SEED)} python3 -B tests/etcd/operations/{script}"
+        command = f"NEZHA_SEED={os.environ.get('NEZHA_SEED', SEED)} python3 -B tests/e2e/migration/{script}"
         yield Task(command, [machine.ETCD, machine.ETCDCTL], script)
 
 
 def upgrade(job):
-    yield Task("tests/releases/build.sh", [machine.RELEASE], "release", after=(), locks=["cargo"], slots=0)
-    yield python("tests/releases/mixed.py", after=[*PROGRAMS_AND_TESTS, "release"], slots=2)
+    yield Task("tests/e2e/releases/build.sh", [machine.RELEASE], "release", after=(), locks=["cargo"], slots=0)
+    yield python("tests/e2e/releases/test_upgrade.py", after=[*PROGRAMS_AND_TESTS, "release"], slots=2)
 
 
 def client(job):
-    yield python("tests/client/examples.py rust", after=PROGRAMS_AND_TESTS)
-    yield python("tests/client/examples.py python", machine.ETCD3GW)
-    yield python(f"tests/client/crates.py {job.choose('--all')}", after=(), slots=0)
+    yield python("tests/e2e/client/test_examples.py rust", after=PROGRAMS_AND_TESTS)
+    yield python("tests/e2e/client/test_examples.py python", machine.ETCD3GW)
+    yield python(f"tests/e2e/client/test_crates.py {job.choose('--all')}", after=(), slots=0)
 
 
 def docs(job):
@@ -223,35 +223,35 @@ def docs(job):
 
 def suites(job):
     needs = [machine.ETCD, machine.GO]
-    yield python("tests/etcd/go_client.py", *needs)
-    yield python("tests/client/examples.py go", *needs)
-    yield python(f"tests/etcd/suites.py {job.choose('--all')}", *needs, machine.ISOLATION, slots=4)
-    yield python("tests/etcd/operations/round_trip.py clients", *needs, machine.ISOLATION, slots=2)
+    yield python("tests/e2e/etcd/test_go_client.py", *needs)
+    yield python("tests/e2e/client/test_examples.py go", *needs)
+    yield python(f"tests/e2e/etcd/test_suites.py {job.choose('--all')}", *needs, machine.ISOLATION, slots=4)
+    yield python("tests/e2e/docs/test_round_trip.py clients", *needs, machine.ISOLATION, slots=2)
 
 
 def monitoring(job):
-    yield python("deploy/monitoring/test.py", machine.PROMETHEUS, machine.TRACING, machine.OPENSSL, after=PROGRAMS_AND_TESTS, slots=2)
+    yield python("tests/e2e/deploy/test_monitoring.py", machine.PROMETHEUS, machine.TRACING, machine.OPENSSL, after=PROGRAMS_AND_TESTS, slots=2)
 
 
 def browser(job):
-    yield python("tests/browser/status_page.py target/release target/test/browser", machine.CHROMIUM, slots=2)
+    yield python("tests/e2e/browser/test_status_page.py target/release target/test/browser", machine.CHROMIUM, slots=2)
 
 
 def postgresql(job):
-    yield python(f"tests/postgresql/failover.py {job.choose('--all')}", *PATRONI, slots=2)
-    yield python("tests/etcd/operations/round_trip.py patroni", machine.ETCD, *PATRONI, slots=2)
+    yield python(f"tests/e2e/postgresql/test_failover.py {job.choose('--all')}", *PATRONI, slots=2)
+    yield python("tests/e2e/docs/test_round_trip.py patroni", machine.ETCD, *PATRONI, slots=2)
     yield docs_test("postgresql", *PATRONI, slots=2)
 
 
 def kubernetes(job):
-    yield python("deploy/test/manifests_test.py", *CONTROL_PLANE)
-    yield python(f"tests/kubernetes/run.py {job.choose('--all')}", *CONTROL_PLANE, slots=3)
+    yield python("tests/e2e/deploy/test_manifests.py", *CONTROL_PLANE)
+    yield python(f"tests/e2e/kubernetes/checks/conftest.py {job.choose('--all')}", *CONTROL_PLANE, slots=3)
     yield docs_test("kubernetes", *CONTROL_PLANE, machine.ISOLATION, machine.ETCD, slots=3)
 
 
 def pods(job):
     needs = [*CONTROL_PLANE, machine.NODE, machine.ISOLATION, machine.NAMESPACES, machine.CGROUPS]
-    yield python(f"tests/kubernetes/pods/run.py {job.choose('--all')}", *needs, locks=["node"], slots=3)
+    yield python(f"tests/e2e/kubernetes/pods/test_pods.py {job.choose('--all')}", *needs, locks=["node"], slots=3)
     if job.shard == 0:
         yield docs_test("pods", *needs, locks=["node"], slots=3)
 
@@ -261,7 +261,7 @@ def package(job):
     yield Task("target/actionlint/bin/actionlint .github/workflows/*", [machine.ACTIONLINT], "actionlint", ())
     command = "DPKG_DEB_COMPRESSOR_TYPE=none deploy/package/build.sh target/release target/test/package nezha:package-test"
     yield Task(command, needs, "packages", locks=["docker"])
-    yield python("deploy/test/package_test.py target/test/package", *needs, after=["packages"], slots=2)
+    yield python("tests/e2e/deploy/test_package.py target/test/package", *needs, after=["packages"], slots=2)
 
 
 class Section(typing.NamedTuple):

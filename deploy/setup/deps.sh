@@ -134,7 +134,7 @@ install_h2load() {
     install_packages "for the scans of the benchmark"
 }
 
-# For docs/using/postgresql.md and tests/postgresql/. Patroni comes from PyPI: Debian 12 has only version 3.0.
+# For docs/using/postgresql.md and tests/e2e/postgresql/. Patroni comes from PyPI: Debian 12 has only version 3.0.
 install_postgresql() {
     local patroni=$target/patroni
     need postgresql exists "/usr/lib/postgresql/*/bin/postgres"
@@ -183,7 +183,7 @@ install_conda() ( # package, version, [build]
 # The S3 server of tests/process/backup/s3.rs.
 install_seaweedfs() { install_conda seaweedfs "$SEAWEEDFS_VERSION"; }
 
-# For docs/using/control-plane.md, tests/kubernetes/ and tests/kubernetes/bench.py. Links target/kubernetes to
+# For docs/using/control-plane.md, tests/e2e/kubernetes/ and benches/kubernetes/run.py. Links target/kubernetes to
 # $KUBERNETES_DIR, or to an installation in the cache. Debian has no package of the API server.
 install_kubernetes() (
     folder=${KUBERNETES_DIR:-$cache/kubernetes-$KUBERNETES_VERSION}
@@ -206,7 +206,7 @@ install_kubernetes() (
     fi
     need openssl has openssl
     if is_root; then
-        # For docs/operating/kubernetes.md, and for the real node of tests/kubernetes/node/.
+        # For docs/operating/kubernetes.md, and for the real node of tests/e2e/kubernetes/node/.
         need jq has jq
         need containernetworking-plugins exists /usr/lib/cni/bridge
         need iproute2 has ip

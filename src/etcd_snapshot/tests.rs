@@ -1,6 +1,6 @@
 //! Goal: the reader returns the state that the writer has received, and refuses corrupt files.
 //! Method: random histories, and every truncation and changed byte of a small file.
-//! `tests/etcd/operations/conversions.py` tests both against etcd.
+//! `tests/e2e/migration/test_conversions.py` tests both against etcd.
 
 use std::collections::BTreeMap;
 

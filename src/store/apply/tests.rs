@@ -1,7 +1,7 @@
 //! Goal: transactions and leases have the effects and results of etcd, also in batches, and refused ones
 //! change nothing.
 //! Method: requests on a real store, with both index engines. Real clients compare all calls with etcd
-//! (`tests/etcd/`).
+//! (`tests/e2e/etcd/`).
 
 mod changes;
 mod limits;

@@ -1,6 +1,6 @@
 //! Goal: an alarm of the etcd API applies to all members and to both APIs, until a client deactivates it.
 //! Method: calls to followers, a member that learns the alarm from a snapshot, and a restart of all members.
-//! `tests/etcd/` compares the responses of one member with those of etcd.
+//! `tests/e2e/etcd/` compares the responses of one member with those of etcd.
 
 use nezha_api::etcd::alarm_request::AlarmAction;
 use nezha_api::etcd::maintenance_client::MaintenanceClient;

@@ -1,6 +1,6 @@
 //! Goal: programs written for etcd keep their guarantees on a cluster whose leader is killed.
 //! Method: the crate etcd-client: compare-and-swap loops, leases, and values above etcd's limit.
-//! `tests/etcd/` compares all calls with a real etcd.
+//! `tests/e2e/etcd/` compares all calls with a real etcd.
 
 use std::time::{Duration, Instant};
 

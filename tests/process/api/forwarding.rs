@@ -80,7 +80,7 @@ fn each_method_is_served_by_the_right_member() {
                 .map(|method| format!("/{}/{}", service.full_name(), method.name())),
         );
     }
-    // These calls may wait without an end. `watches.rs` and `tests/etcd/` make them at followers.
+    // These calls may wait without an end. `watches.rs` and `tests/e2e/etcd/` make them at followers.
     paths.retain(|path| !path.ends_with("/Watch") && !path.starts_with("/v3electionpb."));
     assert!(paths.len() > 40, "{paths:?}");
     // This call changes the leader, so it comes last.

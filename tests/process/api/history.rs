@@ -1,6 +1,6 @@
 //! Goal: users can read the past with kvctl and both APIs, on every member, also after gc, snapshots,
 //! restarts and a recovery.
-//! Method: real clusters with small segments. `tests/etcd/` compares the etcd API with etcd.
+//! Method: real clusters with small segments. `tests/e2e/etcd/` compares the etcd API with etcd.
 
 use std::time::Duration;
 

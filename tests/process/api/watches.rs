@@ -1,6 +1,6 @@
 //! Goal: a member serves watches and locks within its limits, also to clients that are slow, disconnect, or
 //! are cut off with it.
-//! Method: gRPC calls without a client library. `watch_clients.rs` tests the libraries, and `tests/etcd/`
+//! Method: gRPC calls without a client library. `watch_clients.rs` tests the libraries, and `tests/e2e/etcd/`
 //! compares with a real etcd.
 
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! Goal: flags, variables and the file have the meaning that they have in etcd. Method: sources as text,
-//! results compared. `tests/etcd/operations/flags.py` checks their effect on running members.
+//! results compared. `tests/e2e/migration/test_flags.py` checks their effect on running members.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -89,7 +89,7 @@ class MixedCluster(clusters.Nezha):
 
 
 def main():
-    release = pathlib.Path(subprocess.check_output([ROOT / "tests/releases/build.sh"], text=True).strip())
+    release = pathlib.Path(subprocess.check_output([ROOT / "tests/e2e/releases/build.sh"], text=True).strip())
     print(f"NEZHA_SEED={SEED}", flush=True)
     with scratch_folder() as root, MixedCluster(release, root / "cluster") as cluster:
         attend = [ROOT / "target/debug/nezha-jepsen", "attend", f"--members={cluster.members}", "--workload=mixed", f"--seed={SEED}"]

@@ -17,7 +17,7 @@ from engine import ROOT, Failed, require, run
 
 CHART = ROOT / "deploy/kubernetes"
 RULES = CHART / "prometheus-operator/nezha-rules.yaml"
-RULES_HEADER = """# Generated from deploy/monitoring/rules.yml by `deploy/test/manifests_test.py --update`. Do not edit.
+RULES_HEADER = """# Generated from deploy/monitoring/rules.yml by `tests/e2e/deploy/test_manifests.py --update`. Do not edit.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:

@@ -186,13 +186,13 @@ def main():
     parser.add_argument("--all", action="store_true", help="run all cases")
     options = parser.parse_args()
     if os.getppid() != 1 or os.geteuid() == 0:
-        isolate = ROOT / "tests/postgresql/isolate.sh"
+        isolate = ROOT / "tests/e2e/postgresql/isolate.sh"
         os.execv(isolate, [isolate, sys.executable, "-B", *sys.argv])
     names = [*CASES]
     if not options.all:
         seed = int(os.environ.get("NEZHA_SEED", random.randrange(1 << 32)))
         names = [names[seed % len(names)]]
-        print(f"seed {seed}: {names[0]} (replay: NEZHA_SEED={seed} tests/postgresql/failover.py)", flush=True)
+        print(f"seed {seed}: {names[0]} (replay: NEZHA_SEED={seed} tests/e2e/postgresql/test_failover.py)", flush=True)
     directory = pathlib.Path(tempfile.mkdtemp())
     store = (Etcd if os.path.basename(options.server) == "etcd" else Nezha)(options.server, directory / "store")
     name = "start"

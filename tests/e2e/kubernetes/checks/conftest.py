@@ -98,7 +98,7 @@ def choose(options):
         return with_prerequisites([check for check in CHECKS if options.only & {check.group, check.name}])
     seed = int(os.environ.get("NEZHA_SEED", random.randrange(1 << 32)))
     checks = select(seed)
-    print(f"seed {seed}: {len(checks)} of {len(CHECKS)} checks (replay: NEZHA_SEED={seed} tests/kubernetes/run.py)", flush=True)
+    print(f"seed {seed}: {len(checks)} of {len(CHECKS)} checks (replay: NEZHA_SEED={seed} tests/e2e/kubernetes/checks/conftest.py)", flush=True)
     return checks
 
 

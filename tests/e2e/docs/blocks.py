@@ -42,16 +42,16 @@ CONTINUED = {
     "docs/operating/kubernetes.md": "docs/operating/kubernetes-recovery.md",
     "docs/using/control-plane.md": "docs/migration.md#kubernetes",
 }
-# tests/etcd/operations/round_trip.py runs these sections, together with clients.
+# tests/e2e/docs/test_round_trip.py runs these sections, together with clients.
 ROUND_TRIP = [f"docs/migration.md#{name}" for name in ("try-it-on-one-machine", "from-etcd-to-nezha", "back-to-etcd", "patroni")]
 # These parts run with their own network. The values are the commands that isolate the shell.
 # docs/using/control-plane.md has this command in its text.
 ISOLATED = {
     "docs/operating/recovery.md": [ROOT / "tests/isolate.sh"],
     "docs/operating/security.md": [ROOT / "tests/isolate.sh"],
-    "docs/using/postgresql.md": [ROOT / "tests/postgresql/isolate.sh"],
+    "docs/using/postgresql.md": [ROOT / "tests/e2e/postgresql/isolate.sh"],
     "docs/using/control-plane.md": [],
-    "docs/operating/kubernetes.md": [ROOT / "tests/kubernetes/node/run.py", "--"],
+    "docs/operating/kubernetes.md": [ROOT / "tests/e2e/kubernetes/node/__main__.py", "--"],
 }
 # `make build` keeps the existing programs. If a command fails, the shell prints the end of the logs.
 ISOLATED_PREAMBLE = """make() { command make --old-file=build "$@"; }

@@ -90,7 +90,7 @@ def main():
         print(f"{name}: {description(name)}", flush=True)
         began = time.monotonic()
         code = run_isolated(["--only", name])
-        replay = f" (replay: NEZHA_SEED={seed} tests/kubernetes/pods/run.py --only {name})" if code else ""
+        replay = f" (replay: NEZHA_SEED={seed} tests/e2e/kubernetes/pods/test_pods.py --only {name})" if code else ""
         print(f"{'FAILED' if code else 'passed'} {time.monotonic() - began:5.1f} s  {name}{replay}", flush=True)
         failed += code != 0
     print(f"{len(names) - failed} passed, {failed} failed")

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Moves a cluster from etcd to Nezha and back with the commands of docs/migration.md, while its clients run.
 
-clients: etcd's Go client with users, leases, locks, writers and a watcher; see tests/etcd/go/round_trip/main.go.
+clients: etcd's Go client with users, leases, locks, writers and a watcher; see tests/e2e/etcd/go/round_trip/main.go.
 patroni: three PostgreSQL servers. One session inserts rows during both moves, and must see no error.
 
 Each case ends with a deliberate mistake, which its checks must find.
@@ -95,7 +95,7 @@ def patroni():
     yield block('kill -9 "${members[@]}"; retry test -e disconnected')
 
 
-CASES = {"clients": (clients, "tests/isolate.sh"), "patroni": (patroni, "tests/postgresql/isolate.sh")}
+CASES = {"clients": (clients, "tests/isolate.sh"), "patroni": (patroni, "tests/e2e/postgresql/isolate.sh")}
 
 
 def main():

@@ -23,7 +23,7 @@ ARGUMENTS = [
 def build(name):
     """Compiles the Go program in a folder of go/. Returns its path."""
     program = ROOT / f"target/test/go_{name}"
-    subprocess.run(["go", "build", "-o", program, ROOT / "tests/etcd/go" / name / "main.go"], env=os.environ | GO, check=True)
+    subprocess.run(["go", "build", "-o", program, ROOT / "tests/e2e/etcd/go" / name / "main.go"], env=os.environ | GO, check=True)
     return program
 
 

@@ -18,7 +18,7 @@ sys.path.append(str(pathlib.Path(__file__).resolve().parents[1] / "etcd"))
 
 from servers import MEMORY, ROOT, Nezha, clusters
 
-ARCHIVES = ROOT / "tests/releases/testdata"
+ARCHIVES = ROOT / "tests/e2e/releases/testdata"
 PROGRAMS = pathlib.Path(os.environ.get("NEZHA_BIN_DIR", ROOT / "target/release"))
 KVD, KVCTL = PROGRAMS / "kvd", PROGRAMS / "kvctl"
 PASSWORD = "password-of-all-users"
@@ -154,7 +154,7 @@ def check_archive(archive):
 
 def main():
     archives = sorted(ARCHIVES.glob("*.tar.xz"))
-    assert ARCHIVES / f"{version()}.tar.xz" in archives, f"version {version()} has no archive: run tests/releases/create.py"
+    assert ARCHIVES / f"{version()}.tar.xz" in archives, f"version {version()} has no archive: run tests/e2e/releases/create.py"
     for archive in archives:
         check_archive(archive)
     print("the data of all releases is readable and unchanged")

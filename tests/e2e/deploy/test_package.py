@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from docs_test import blocks
 from engine import ROOT, docker, out, require, run, until
 
-MACHINES = ROOT / "deploy/package/machines.sh"
+MACHINES = ROOT / "tests/e2e/deploy/machines.sh"
 NAME = "nezha-package"
 HOSTS = ["n1", "n2", "n3"]
 # Time limit of each command and of each wait, in seconds.

@@ -33,10 +33,10 @@ EXAMPLES = """parts:
   capacity  only Nezha, and only on request: 100,000 ConfigMaps of 100 kB, through kills and restarts
 
 examples:
-  tests/kubernetes/bench.py                                    # all parts except capacity
-  tests/kubernetes/bench.py --only create,list --json target/bench/kubernetes.json
-  tests/kubernetes/bench.py --only capacity                    # needs 35 GiB of disk space
-  tests/kubernetes/bench.py --only capacity --objects 2000     # a short trial
+  benches/kubernetes/run.py                                    # all parts except capacity
+  benches/kubernetes/run.py --only create,list --json target/bench/kubernetes.json
+  benches/kubernetes/run.py --only capacity                    # needs 35 GiB of disk space
+  benches/kubernetes/run.py --only capacity --objects 2000     # a short trial
 """
 # Parts that share a cluster with controllers, and parts that share a cluster with many objects.
 WITH_CONTROLLERS, WITH_OBJECTS = ["idle", "streams", "replicas", "create"], ["start", "list", "memory"]
