@@ -108,7 +108,8 @@ package: deps-package
 
 # Installs and tests the files of a release. `make test-systems` does the same with target/release.
 package-test: package
-	python3 -B tests/e2e/deploy/test_package.py target/package
+	deploy/setup/deps.sh python
+	NEZHA_PACKAGE_DIR=target/package tests/pytest -x tests/e2e/deploy/test_package.py
 
 # The fault harness, kvctl, and a kvd with planted bugs, in target/debug.
 tools: deps-lint
@@ -152,8 +153,8 @@ report: deps-bench
 	done
 
 # One call installs all groups, so that it asks for sudo once, and before the long build.
-deps-lint: DEPS := protoc
-deps-test: DEPS := protoc test
+deps-lint: DEPS := protoc python
+deps-test: DEPS := protoc python test
 deps-build deps-lint deps-test:
 	deploy/setup/deps.sh build $(DEPS)
 	deploy/setup/build.sh

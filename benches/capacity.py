@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Measures what three members hold, and what a read replica adds. Prints each result as a row of a Markdown table."""
 
 import argparse
@@ -12,15 +11,11 @@ import socket
 import statistics
 import struct
 import subprocess
-import sys
 import time
 
-sys.dont_write_bytecode = True
-ROOT = pathlib.Path(__file__).resolve().parents[1]
-sys.path += [str(ROOT / "benches/suite"), str(ROOT / "tests/kubernetes")]
-
-import bench_wire as wire
-from clusters import Failed, Nezha, cpu_seconds, die_with_parent, proc_value, run_script, say, wait_for
+import wire
+from clusters import ROOT, Failed, cpu_seconds, die_with_parent, proc_value, run_script, say, wait_for
+from e2e.servers import Nezha
 from units import GIB, KIB, MIB, number
 
 VALUE_BYTES = KIB

@@ -37,10 +37,6 @@ class Need:
         return messages[-1] if messages else f"exit code {done.returncode}"
 
 
-def in_etcd_tests(statement):
-    return f"cd tests/etcd; python3 -B -c '{statement}'"
-
-
 NAMESPACES = Need(
     "root with network namespaces, bridges and nftables",
     """ip netns add nezha-probe-$$
@@ -91,8 +87,7 @@ OPENSSL = Need("the package openssl", "openssl version")
 PLOTS = Need("the packages python3-jinja2 and python3-matplotlib", "deploy/setup/python.sh -c 'import jinja2, matplotlib'")
 PROMETHEUS = Need("the packages prometheus and curl", "prometheus --version; promtool --version; curl --version")
 CHROMIUM = Need("the package chromium", "chromium --version")
-ETCD = Need("etcd 3.5 from a mirror that has Debian 13", in_etcd_tests("import servers; servers.find_etcd()"))
-ETCD3GW = Need("etcd3gw from PyPI", in_etcd_tests("import gateway_client; gateway_client.install()"))
+ETCD = Need("etcd 3.5 from a mirror that has Debian 13", "deploy/setup/python.sh -c 'from e2e.support import find_etcd; find_etcd()'")
 ETCDCTL = Need("the package etcd-client", "command -v etcdctl || etcdctl")
 GO = Need("the packages golang-go and golang-etcd-server-dev", "go version; ls /usr/share/gocode/src/go.etcd.io/etcd/tests/e2e")
 POSTGRESQL = Need(
@@ -131,7 +126,10 @@ def needs_of_rust_modules(folder):
     folders = [ROOT / name for name in RUST_FOLDERS if (ROOT / name).is_relative_to(folder)]
     files = [file for each in folders for file in each.rglob("*.rs")]
     files = [file for file in files if file.parent.name != "harness"]
-    sources = {file.parent.name if file.stem == "mod" else file.stem: file.read_text() for file in files}
+    sources = {}
+    for file in files:
+        module = file.parent.name if file.stem in ("mod", "tests") else file.stem
+        sources[module] = sources.get(module, "") + file.read_text()
 
     def needs(module, seen):
         used = (set(re.findall(r"\bcrate::(?!harness)\w+::(\w+)", sources[module])) & sources.keys()) - seen

@@ -133,12 +133,14 @@ def rust_tests():
     return found
 
 
-def python(script, *needs, **more):
-    return Task(f"python3 -B {script}".strip(), needs, script.strip(), **more)
+def pytest(tests, *needs, isolation="", **more):
+    """Returns the task of a file or folder of tests/e2e/, which options of pytest may follow."""
+    seed = os.environ.get("NEZHA_SEED", SEED)
+    return Task(f"NEZHA_SEED={seed} {isolation} tests/pytest tests/e2e/{tests}".strip(), needs, tests.strip(), **more)
 
 
-def docs_test(group, *needs, **more):
-    return python(f"tests/e2e/docs/blocks.py {group}", *needs, **more)
+def guide(group, *needs, **more):
+    return pytest(f"docs/test_guides.py -k commands_{group}", *needs, **more)
 
 
 def verify(job):
@@ -146,9 +148,8 @@ def verify(job):
     yield cargo_task("clippy", f"cargo clippy {WORKSPACE} --profile test --all-targets -- --deny=warnings", needs=[machine.CLIPPY])
     # Without the libraries, these programs skip their tests of plots.
     yield Task("true", [machine.PLOTS], "plots of reports", after=(), slots=0)
-    for folder in ("benches/suite", "jepsen/report", "tests"):
-        for file in sorted(ROOT.glob(f"{folder}/*_test.py")):
-            yield Task(f"deploy/setup/python.sh {file.relative_to(ROOT)}", after=(), slots=0)
+    for tests in ("benches/suite", "jepsen/report", "tests/e2e/test_runner.py"):
+        yield Task(f"tests/pytest {tests}", after=(), slots=0)
 
 
 def unit(job):
@@ -180,80 +181,76 @@ def bugs(job):
 def containers(job):
     needs = [machine.DOCKER, machine.MOUNTS]
     yield Task("tests/e2e/deploy/images.sh", needs, "images", locks=["cargo", "docker"])
-    yield python(f"tests/e2e/deploy/test_containers.py {job.choose('', '--pick 3')}", *needs, after=["images", "tests"], slots=2)
+    yield pytest(f"deploy/test_containers.py -x {job.choose('', '--pick 3')}", *needs, after=["images", "tests"], slots=2)
 
 
 def etcd(job):
-    yield python("tests/e2e/etcd/compare_test.py", machine.ETCD)
-    yield python(f"tests/e2e/etcd/test_compare.py --calls {job.choose(30_000, 1500)}", machine.ETCD)
-    yield python("tests/e2e/etcd/test_etcdctl.py", machine.ETCD, machine.ETCDCTL)
-    yield python("tests/e2e/etcd/test_etcdctl_watches.py", machine.ETCD)
-    yield python("tests/e2e/etcd/test_etcd3gw.py", machine.ETCD3GW)
+    yield pytest("etcd/test_compare.py", machine.ETCD)
+    yield pytest("etcd/test_etcdctl.py", machine.ETCD, machine.ETCDCTL)
+    yield pytest("etcd/test_etcdctl_watches.py", machine.ETCD)
+    yield pytest("etcd/test_etcd3gw.py")
 
 
 def migration(job):
-    yield python("tests/e2e/releases/test_data.py")
-    scripts = ["conversions.py", "snapshot.py", "flags.py"]
-    scripts += [f"kvctl_import.py {cases}" for cases in ("changes files users", "full_lease", "faults")]
-    members = ("comparison", "habit_replace habit_kubeadm", "update unstarted", "promotion auto_membership", "mixed", "mixed_tls")
-    scripts += [f"members.py {cases}" for cases in members]
-    for script in job.choose(scripts, random.Random(SEED).sample(scripts, 2)):
-        command = f"NEZHA_SEED={os.environ.get('NEZHA_SEED', SEED)} python3 -B tests/e2e/migration/{script}"
-        yield Task(command, [machine.ETCD, machine.ETCDCTL], script)
+    yield pytest("releases/test_data.py")
+    files = [f"migration/{file.name}" for file in sorted(ROOT.glob("tests/e2e/migration/test_*.py"))]
+    for tests in job.choose(files, ["migration --pick 3"]):
+        yield pytest(tests, machine.ETCD, machine.ETCDCTL)
 
 
 def upgrade(job):
     yield Task("tests/e2e/releases/build.sh", [machine.RELEASE], "release", after=(), locks=["cargo"], slots=0)
-    yield python("tests/e2e/releases/test_upgrade.py", after=[*PROGRAMS_AND_TESTS, "release"], slots=2)
+    yield pytest("releases/test_upgrade.py", after=[*PROGRAMS_AND_TESTS, "release"], slots=2)
 
 
 def client(job):
-    yield python("tests/e2e/client/test_examples.py rust", after=PROGRAMS_AND_TESTS)
-    yield python("tests/e2e/client/test_examples.py python", machine.ETCD3GW)
-    yield python(f"tests/e2e/client/test_crates.py {job.choose('--all')}", after=(), slots=0)
+    yield pytest("client/test_examples.py -k 'not golang'", after=PROGRAMS_AND_TESTS)
+    yield pytest("client/test_crates.py", after=(), slots=0)
 
 
 def docs(job):
-    yield docs_test("security", machine.ISOLATION)
-    yield docs_test("recovery", machine.ISOLATION)
+    yield guide("security", machine.ISOLATION)
+    yield guide("recovery", machine.ISOLATION)
     # It calls `make run`.
-    yield docs_test("local", locks=["cargo"])
-    yield docs_test("containers", machine.DOCKER, locks=["docker"])
+    yield guide("local", locks=["cargo"])
+    yield guide("containers", machine.DOCKER, locks=["docker"])
 
 
 def suites(job):
     needs = [machine.ETCD, machine.GO]
-    yield python("tests/e2e/etcd/test_go_client.py", *needs)
-    yield python("tests/e2e/client/test_examples.py go", *needs)
-    yield python(f"tests/e2e/etcd/test_suites.py {job.choose('--all')}", *needs, machine.ISOLATION, slots=4)
-    yield python("tests/e2e/docs/test_round_trip.py clients", *needs, machine.ISOLATION, slots=2)
+    yield pytest("etcd/test_go_client.py", *needs)
+    yield pytest("client/test_examples.py -k golang", *needs)
+    yield pytest("etcd/test_suites.py", *needs, machine.ISOLATION, slots=4)
+    yield pytest("docs/test_round_trip.py -k clients", *needs, machine.ISOLATION, slots=2)
 
 
 def monitoring(job):
-    yield python("tests/e2e/deploy/test_monitoring.py", machine.PROMETHEUS, machine.TRACING, machine.OPENSSL, after=PROGRAMS_AND_TESTS, slots=2)
+    yield pytest("deploy/test_monitoring.py", machine.PROMETHEUS, machine.TRACING, machine.OPENSSL, after=PROGRAMS_AND_TESTS, slots=2)
 
 
 def browser(job):
-    yield python("tests/e2e/browser/test_status_page.py target/release target/test/browser", machine.CHROMIUM, slots=2)
+    yield pytest("browser/test_status_page.py", machine.CHROMIUM, slots=2)
 
 
 def postgresql(job):
-    yield python(f"tests/e2e/postgresql/test_failover.py {job.choose('--all')}", *PATRONI, slots=2)
-    yield python("tests/e2e/docs/test_round_trip.py patroni", machine.ETCD, *PATRONI, slots=2)
-    yield docs_test("postgresql", *PATRONI, slots=2)
+    yield pytest(f"postgresql/test_failover.py -x {job.choose('', '--pick 1')}", *PATRONI, isolation="tests/e2e/postgresql/isolate.sh", slots=2)
+    yield pytest("docs/test_round_trip.py -k patroni", machine.ETCD, *PATRONI, slots=2)
+    yield guide("postgresql", *PATRONI, slots=2)
 
 
 def kubernetes(job):
-    yield python("tests/e2e/deploy/test_manifests.py", *CONTROL_PLANE)
-    yield python(f"tests/e2e/kubernetes/checks/conftest.py {job.choose('--all')}", *CONTROL_PLANE, slots=3)
-    yield docs_test("kubernetes", *CONTROL_PLANE, machine.ISOLATION, machine.ETCD, slots=3)
+    # The checks also work without namespaces, on free ports.
+    isolation = "" if machine.ISOLATION.problem() else "tests/isolate.sh"
+    yield pytest("deploy/test_manifests.py", *CONTROL_PLANE)
+    yield pytest(f"kubernetes/checks {job.choose('', '--seconds 115')}", *CONTROL_PLANE, isolation=isolation, slots=3)
+    yield guide("kubernetes", *CONTROL_PLANE, machine.ISOLATION, machine.ETCD, slots=3)
 
 
 def pods(job):
     needs = [*CONTROL_PLANE, machine.NODE, machine.ISOLATION, machine.NAMESPACES, machine.CGROUPS]
-    yield python(f"tests/e2e/kubernetes/pods/test_pods.py {job.choose('--all')}", *needs, locks=["node"], slots=3)
+    yield pytest(f"kubernetes/pods/test_pods.py {job.choose('', '--pick 1')}", *needs, locks=["node"], slots=3)
     if job.shard == 0:
-        yield docs_test("pods", *needs, locks=["node"], slots=3)
+        yield guide("pods", *needs, locks=["node"], slots=3)
 
 
 def package(job):
@@ -261,7 +258,7 @@ def package(job):
     yield Task("target/actionlint/bin/actionlint .github/workflows/*", [machine.ACTIONLINT], "actionlint", ())
     command = "DPKG_DEB_COMPRESSOR_TYPE=none deploy/package/build.sh target/release target/test/package nezha:package-test"
     yield Task(command, needs, "packages", locks=["docker"])
-    yield python("tests/e2e/deploy/test_package.py target/test/package", *needs, after=["packages"], slots=2)
+    yield pytest("deploy/test_package.py -x", *needs, after=["packages"], slots=2)
 
 
 class Section(typing.NamedTuple):

@@ -9,13 +9,12 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from bench_wire import PROTOBUF, decode_config_map, encode_config_map, parse_list
-from client import NETWORK_ERRORS, equal, expect, short, wait_for
-from servers import Cluster
-
 import clusters
-from clusters import NODES, say
+from clusters import NETWORK_ERRORS, NODES, say, short, wait_for
+from e2e.kubernetes.servers import Cluster
+from e2e.support import equal, expect
 from units import GIB, number
+from wire import PROTOBUF, decode_config_map, encode_config_map, parse_list
 
 OBJECT_BYTES = 100_000
 PAGE_OBJECTS = 500

@@ -1,26 +1,22 @@
-#!/usr/bin/env python3
 """Measures a Kubernetes control plane on three members of Nezha and of etcd. See benches/README.md."""
 
 import argparse
 import base64
 import json
 import pathlib
-import sys
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
-sys.dont_write_bytecode = True
-
-import bench_capacity
-from bench_wire import PROTOBUF, WatchStreams, parse_list
-from client import ROOT, config_map, deployment, equal, expect, wait_for
-from servers import Cluster, install_kubernetes
-
+import capacity
 import clusters
-from clusters import say
+from clusters import ROOT, say, wait_for
+from e2e.kubernetes.client import config_map, deployment
+from e2e.kubernetes.servers import Cluster, install_kubernetes
+from e2e.support import equal, expect
 from results import cpu_model, disk_of, version_of
 from units import median, number, words
+from wire import PROTOBUF, WatchStreams, parse_list
 
 EXAMPLES = """parts:
   idle      CPU time of the members under an idle control plane
@@ -33,10 +29,10 @@ EXAMPLES = """parts:
   capacity  only Nezha, and only on request: 100,000 ConfigMaps of 100 kB, through kills and restarts
 
 examples:
-  benches/kubernetes/run.py                                    # all parts except capacity
-  benches/kubernetes/run.py --only create,list --json target/bench/kubernetes.json
-  benches/kubernetes/run.py --only capacity                    # needs 35 GiB of disk space
-  benches/kubernetes/run.py --only capacity --objects 2000     # a short trial
+  run.py                                    # all parts except capacity
+  run.py --only create,list --json target/bench/kubernetes.json
+  run.py --only capacity                    # needs 35 GiB of disk space
+  run.py --only capacity --objects 2000     # a short trial
 """
 # Parts that share a cluster with controllers, and parts that share a cluster with many objects.
 WITH_CONTROLLERS, WITH_OBJECTS = ["idle", "streams", "replicas", "create"], ["start", "list", "memory"]
@@ -124,7 +120,7 @@ class Turn:
         prefix = f"/registry/configmaps/{path.split('/')[-2]}/".encode()
 
         def variable_fields(i):
-            return f"object-{i:08}", bench_capacity.content(i, 1000)
+            return f"object-{i:08}", capacity.content(i, 1000)
 
         def encode(data):
             return base64.b64encode(data).decode()
@@ -212,7 +208,7 @@ def measure(options):
         if compared:
             results["turns"] = compare(options)
         if "capacity" in options.only:
-            results["capacity"] = bench_capacity.measure(options.kvd, options.directory, options.objects or 100_000)
+            results["capacity"] = capacity.measure(options.kvd, options.directory, options.objects or 100_000)
     finally:
         if options.json:
             pathlib.Path(options.json).write_text(json.dumps(results, indent=1) + "\n")

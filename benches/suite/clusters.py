@@ -56,8 +56,8 @@ def short(value):
     return text if len(text) <= 300 else f"{text[:300]}..."
 
 
-def wait_for(what, condition, timeout=90, interval=0.2):
-    """Calls `condition` until it returns a true value, and returns it. Failed requests count as false."""
+def wait_for(what, condition, timeout=90, interval=0.2, errors=()):
+    """Calls `condition` until it returns a true value, and returns it. Failed requests and `errors` count as false."""
     end = time.monotonic() + timeout
     while True:
         try:
@@ -65,7 +65,7 @@ def wait_for(what, condition, timeout=90, interval=0.2):
                 return last
         except Exited:
             raise
-        except (Failed, *NETWORK_ERRORS) as error:
+        except (Failed, *NETWORK_ERRORS, *errors) as error:
             last = error
         if time.monotonic() >= end:
             raise Failed(f"timeout after {timeout} s waiting for {what}; last result: {short(last)}")

@@ -117,7 +117,3 @@ class StageTest(unittest.TestCase):
             self.stage.run("ycsb", ["-c", "echo $((6 * 7)) >&2; exit 3"])
         with self.assertRaisesRegex(clusters.Failed, "timeout"):
             self.stage.run("ycsb", ["-c", "exec sleep 5"], timeout=0.1)
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -420,7 +420,3 @@ class Page(unittest.TestCase):
 
         looks = [[1, 0, None], [2, 1, None], [3, 2, None], [4, 0, None], [5, 1, 0.5]]
         self.assertEqual(plots.gc_periods(looks), [(1, 3), (4, 5)])
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -69,7 +69,3 @@ class ScaleTest(unittest.TestCase):
     def test_the_last_gc_job_is_found_in_the_log(self):
         self.assertEqual(scale.last_gc_seconds(LOG), 0.5)
         self.assertIsNone(scale.last_gc_seconds("started\n"))
-
-
-if __name__ == "__main__":
-    unittest.main()

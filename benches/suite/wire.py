@@ -5,7 +5,7 @@ import socket
 import struct
 import time
 
-from client import Failed
+from clusters import Failed
 
 PROTOBUF = "application/vnd.kubernetes.protobuf"
 # Prefix of each protobuf message of the Kubernetes API.

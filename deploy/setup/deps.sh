@@ -1,5 +1,5 @@
 #!/bin/bash
-# Installs the programs that are missing, and says why: Debian packages with apt, Patroni with pip, and others from
+# Installs the programs that are missing, and says why: Debian packages with apt, pytest and Patroni with pip, and others from
 # conda-forge. Each tool takes its mirror from the settings of this machine. Needs neither apt nor a network if
 # nothing is missing, and starts no service.
 #
@@ -8,7 +8,8 @@
 # fails: tests/run.py reports the tests that cannot run.
 set -euo pipefail
 
-GROUP="build|clang|protoc|package|test|postgresql|kubernetes|seaweedfs|prometheus|go|chromium|actionlint|bench|h2load"
+GROUP="build|clang|protoc|python|package|test|postgresql|kubernetes|seaweedfs|prometheus|go|chromium|actionlint|bench|h2load"
+PYTHON_PACKAGES=(pytest==8.4.2 etcd3gw==2.8.0)
 PATRONI_VERSION=4.1.5
 KUBERNETES_VERSION=1.34.3
 SEAWEEDFS_VERSION=4.18
@@ -109,8 +110,18 @@ install_protoc() {
     need protobuf-compiler has protoc
     need libprotobuf-dev test -e "/$header" -o -e "$cache/debian/protoc/$header"
     install_packages "to compile etcd's Rust client" protoc
+}
+
+# deploy/setup/python.sh finds the packages in target/python.
+install_python() {
+    if [ "$(cat "$target/python/installed" 2>/dev/null)" = "${PYTHON_PACKAGES[*]}" ]; then return 0; fi
     need python3-pip python3 -m pip --version
-    install_packages "for the scripts of the tests" python
+    install_packages "for the tests in Python" python
+    echo "installing: ${PYTHON_PACKAGES[*]}"
+    rm -rf "$target/python"
+    PIP_ROOT_USER_ACTION=ignore python3 -m pip install --quiet --disable-pip-version-check --no-warn-conflicts \
+        --target "$target/python" "${PYTHON_PACKAGES[@]}"
+    echo "${PYTHON_PACKAGES[*]}" >"$target/python/installed"
 }
 
 # For `make package`. deploy/base.sh creates the base image with debootstrap.

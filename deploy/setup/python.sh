@@ -1,7 +1,9 @@
 #!/bin/bash
-# Runs a script with a Python that has matplotlib and Jinja2, which the reports of benchmarks and fault tests
-# need: python3 in PATH, or else Debian's. If neither has them, it still runs python3. Usage: python.sh SCRIPT
-# ARGUMENT...
+# Runs Python with the modules of the tests and benchmarks, and with the packages of `deps.sh python`. Prefers
+# a Python that has matplotlib and Jinja2, which the reports need: python3 in PATH, or else Debian's.
+# Usage: python.sh SCRIPT ARGUMENT...
+root=$(realpath "$(dirname "$0")/../..")
+export PYTHONPATH=$root/tests:$root/benches/suite:$root/target/python
 for python in python3 /usr/bin/python3; do
     if "$python" -c "import jinja2, matplotlib" 2>/dev/null; then exec "$python" -B "$@"; fi
 done

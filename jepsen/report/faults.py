@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Creates the report of a run of nezha-jepsen, or a summary of the runs in a folder, as index.html in the given folder.
 
 A folder with a verdict.json is a run. Needs matplotlib and Jinja2. deploy/setup/python.sh finds a Python that has them.
@@ -8,7 +7,6 @@ import argparse
 import collections
 import json
 import pathlib
-import sys
 import time
 import urllib.parse
 
@@ -16,8 +14,6 @@ import matplotlib.pyplot as plt
 import numpy as np
 from markupsafe import Markup
 from matplotlib.ticker import FuncFormatter
-
-sys.path.append(str(pathlib.Path(__file__).resolve().parents[2] / "benches/suite"))
 
 from report.page import Section, render, svg, visible
 

@@ -102,7 +102,3 @@ class Pages(unittest.TestCase):
         self.assertIn('<h2 class="bad">Violated</h2>', page)
         self.assertIn("3 runs: 1 passed, 1 violated, 1 no verdict", page)
         self.assertIn('<a href="./2%20%3Cb%3E/index.html">2 &lt;b&gt;</a>', page)
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -5,26 +5,15 @@ import contextlib
 import http.client
 import itertools
 import json
-import os
-import pathlib
 import re
-import shutil
 import socket
-import sys
 import tempfile
 import time
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
-sys.path.append(str(ROOT / "benches/suite"))
-
 import clusters
+from clusters import Failed
+from e2e.support import KVD, MEMORY, TIMEOUT, find_etcd
 
-# Settings of Go for its packages from Debian, among them the source of etcd 3.4.
-GOPATH = pathlib.Path("/usr/share/gocode")
-GO = {"GO111MODULE": "off", "GOPATH": str(GOPATH), "GOCACHE": str(ROOT / "target/test/go")}
-# File system in memory, for the data of servers. If it is small, as in containers, the default directory for
-# temporary files.
-MEMORY = "/dev/shm" if os.path.isdir("/dev/shm") and shutil.disk_usage("/dev/shm").free > 2 << 30 else None
 # Fields of type bytes in requests. Calls contain them as text with one character per byte.
 BYTES = {"key", "range_end", "value", "name"}
 # Numbers in requests that depend on earlier responses of the same server, such as now-2: see `Gateway.known`.
@@ -32,8 +21,6 @@ RELATIVE = re.compile(r"(now|member|lease)([+-]\d+)?")
 REVISIONS = {"revision", "create_revision", "mod_revision", "compact_revision"}
 # Number of revisions by which random calls may reach back.
 PAST = 20
-# Seconds after which a test stops waiting for a server or a client.
-TIMEOUT = 60
 
 
 class Stream:
@@ -96,7 +83,7 @@ class Gateway:
         end = time.monotonic() + wait
         while self.call("/health", None).get("health") != "true":
             if self.processes[node].poll() is not None or time.monotonic() > end:
-                raise clusters.Failed(f"{self.store}: n{node + 1} has ended or is not ready after {wait} s\n{self.log_tails()}")
+                raise Failed(f"{self.store}: n{node + 1} has ended or is not ready after {wait} s\n{self.log_tails()}")
             time.sleep(0.05)
 
     def leader(self):
@@ -106,7 +93,7 @@ class Gateway:
             status = self.call("maintenance/status", {})
             if status.get("leader") == status["header"]["member_id"]:
                 return node
-        raise clusters.Failed(f"{self.store} has no leader\n{self.log_tails()}")
+        raise Failed(f"{self.store} has no leader\n{self.log_tails()}")
 
     def call(self, path, body):
         self.send(path, body)
@@ -172,7 +159,7 @@ class Gateway:
         try:
             message = json.loads(stream.next(), object_hook=self.rebased)
         except (OSError, ValueError, http.client.HTTPException) as error:
-            raise clusters.Failed(f"{self.store}: no next message of {path}: {error!r}\n{self.log_tails()}") from None
+            raise Failed(f"{self.store}: no next message of {path}: {error!r}\n{self.log_tails()}") from None
         return {"http_status": stream.response.status, **message}
 
     def rebased(self, message):
@@ -196,26 +183,18 @@ class Gateway:
 
 
 class Etcd(Gateway, clusters.Etcd):
-    pass
+    program = staticmethod(find_etcd)
 
 
 class Nezha(Gateway, clusters.Nezha):
-    pass
+    program = staticmethod(lambda: KVD)
 
 
 @contextlib.contextmanager
-def start(*kinds):
-    """Starts a cluster for each class, program and optional number of nodes, and stops them at the end.
-
-    Keeps the data in memory if possible.
-    """
-    with tempfile.TemporaryDirectory(dir=MEMORY) as directory, contextlib.ExitStack() as stack:
-        yield [stack.enter_context(kind(program, f"{directory}/{n}", *more)) for n, (kind, program, *more) in enumerate(kinds)]
-
-
-def find_etcd():
-    """Returns the program of etcd, which the benchmarks install as well."""
-    return clusters.find_etcd(ROOT / "target/bench/cache")
+def started(kind, node_count=1):
+    """Starts a cluster of a class, and stops it at the end. Keeps the data in memory if possible."""
+    with tempfile.TemporaryDirectory(dir=MEMORY) as directory, kind(kind.program(), f"{directory}/cluster", node_count) as cluster:
+        yield cluster
 
 
 def call_all(servers, path, body):

@@ -1,4 +1,4 @@
-# Generated from deploy/monitoring/rules.yml by `tests/e2e/deploy/test_manifests.py --update`. Do not edit.
+# Generated from deploy/monitoring/rules.yml by tests/e2e/deploy/test_manifests.py. Do not edit.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:

@@ -11,7 +11,7 @@ const TOP_FILES: &str = "Cargo.toml Cargo.lock Makefile LICENSE README.md ARCHIT
                          .gitignore";
 /// Maximum number of entries of a folder, besides [`ROOT_FILES`] and [`DATA_FOLDERS`].
 const ENTRIES_MAX: usize = 15;
-const ROOT_FILES: [&str; 4] = ["Cargo.toml", "lib.rs", "main.rs", "mod.rs"];
+const ROOT_FILES: [&str; 5] = ["Cargo.toml", "lib.rs", "main.rs", "mod.rs", "__init__.py"];
 /// Folders with test data or benchmark results. The check does not limit their entries.
 const DATA_FOLDERS: [&str; 3] = ["testdata/", "results/", "plots/"];
 /// Maximum number of lines of a document that is not generated.

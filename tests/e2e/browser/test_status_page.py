@@ -1,23 +1,18 @@
-"""Keeps the status page open in Chromium while members fail and return, and saves a screenshot of each state.
-
-Usage: status_page.py FOLDER_WITH_KVD_AND_KVCTL FOLDER_FOR_SCREENSHOTS
-"""
+"""Keeps the status page open in Chromium while members fail and return, and saves a screenshot of each state."""
 
 import base64
 import contextlib
 import json
-import pathlib
 import re
 import signal
 import subprocess
-import sys
 import tempfile
 import urllib.parse
 
-sys.path.append(str(pathlib.Path(__file__).resolve().parents[2] / "benches/suite"))
-
 import clusters
-from chromium import Chromium
+from clusters import ROOT, Failed, say, wait_for
+from e2e.browser.chromium import Chromium
+from e2e.support import KVCTL, KVD
 
 PASSWORD = "password-of-root"
 VALUE = "secret-value" * 100
@@ -47,10 +42,10 @@ class Page:
     def wait(self, selector, pattern):
         def matches():
             if not re.search(pattern, text := self.text(selector), re.DOTALL):
-                raise clusters.Failed(text)
+                raise Failed(text)
             return True
 
-        clusters.wait_for(f"{pattern!r} in {selector}", matches)
+        wait_for(f"{pattern!r} in {selector}", matches)
 
     def check(self, state, verdict):
         """Waits for a verdict, and checks the layout at both widths."""
@@ -61,7 +56,7 @@ class Page:
             wide = "[...document.querySelectorAll('section')].filter(e => e.scrollWidth > e.clientWidth).map(e => e.id)"
             assert not self.browser.evaluate(wide), f"{state}: overflow at {width}: {self.browser.evaluate(wide)}"
         assert "secret-value" not in self.browser.evaluate("document.documentElement.outerHTML")
-        clusters.say(f"passed: {state}")
+        say(f"passed: {state}")
 
     def errors(self):
         entries = [event["entry"] for event in self.browser.seen("Log.entryAdded")]
@@ -70,15 +65,15 @@ class Page:
 
 def check_contents(cluster, page):
     # The default view descends to /registry/, although Kubernetes has one other key.
-    clusters.wait_for("a put", lambda: put(cluster, "compact_rev_key", "1"))
+    wait_for("a put", lambda: put(cluster, "compact_rev_key", "1"))
     for key in ("pods/a", "pods/b", f"{HOSTILE}/inner", "long" * 200):
-        clusters.wait_for("a put", lambda: put(cluster, f"/registry/{key}"))
+        wait_for("a put", lambda: put(cluster, f"/registry/{key}"))
     page.browser.open(f"http://{cluster.endpoint(0)}/ui")
     page.wait("#prefixes", rf"pods/\s+2\s.*{re.escape(HOSTILE)}")
     page.wait("#clients", r"127\.0\.0\.1")
     for chart in (1, 2, 3):
         value = f"figure:nth-child({chart}) .line0 b"
-        clusters.wait_for(f"writes in chart {chart}", lambda: put(cluster, "x", "") and re.search("[1-9]", page.text(value)))
+        wait_for(f"writes in chart {chart}", lambda: put(cluster, "x", "") and re.search("[1-9]", page.text(value)))
     page.check("healthy", "^Healthy.*3 of 3 voters")
     page.browser.screenshot(page.screenshots / "grey.png", DESKTOP, vision="achromatopsia")
     page.browser.screenshot(page.screenshots / "dark.png", DESKTOP, scheme="dark")
@@ -87,9 +82,9 @@ def check_contents(cluster, page):
     page.wait("#prefixes", "inner")
 
 
-def check_failures(cluster, page, kvctl):
+def check_failures(cluster, page):
     def agrees_with_kvctl():
-        command = [kvctl, f"--endpoints={cluster.endpoint(0)}", "--user=root", "status", "-w", "json"]
+        command = [KVCTL, f"--endpoints={cluster.endpoint(0)}", "--user=root", "status", "-w", "json"]
         report = json.loads(subprocess.run(command, env={"KVCTL_PASSWORD": PASSWORD}, capture_output=True).stdout or "{}")
         return report.get("summary") == page.text("#verdict > p")
 
@@ -102,7 +97,7 @@ def check_failures(cluster, page, kvctl):
     cluster.signal(2, signal.SIGKILL)
     page.check("member-killed", "^Unhealthy.*no response from n3.*Next step: Start")
     page.wait("#members", r"n3\s+unreachable")
-    clusters.wait_for("the same verdict in kvctl", agrees_with_kvctl)
+    wait_for("the same verdict in kvctl", agrees_with_kvctl)
     cluster.signal(1, signal.SIGSTOP)
     page.check("no-majority", "^Not available.*1 of 3 voters.*no response within")
     assert not page.errors(), page.errors()
@@ -122,24 +117,18 @@ def check_failures(cluster, page, kvctl):
     assert all(error.get("source") == "network" for error in page.errors()), page.errors()
 
 
-def main():
-    if len(sys.argv) != 3:
-        sys.exit(__doc__)
-    programs, screenshots = map(pathlib.Path, sys.argv[1:])
+def test_the_page_follows_the_cluster():
+    screenshots = ROOT / "target/test/browser"
     screenshots.mkdir(parents=True, exist_ok=True)
     with (
         tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory,
         contextlib.closing(Chromium(directory)) as browser,
-        Steady(programs / "kvd", f"{directory}/cluster") as cluster,
+        Steady(KVD, f"{directory}/cluster") as cluster,
     ):
         page = Page(browser, screenshots)
         check_contents(cluster, page)
-        check_failures(cluster, page, programs / "kvctl")
+        check_failures(cluster, page)
         urls = {urllib.parse.urlsplit(event["request"]["url"]) for event in browser.seen("Network.requestWillBeSent")}
         # Chromium loads its filter for the grey screenshot from a data URL.
         assert {f"{url.hostname}:{url.port}" for url in urls if url.scheme != "data"} == {cluster.endpoint(0)}, urls
     print(f"screenshots: {screenshots}")
-
-
-if __name__ == "__main__":
-    clusters.run_script(main)

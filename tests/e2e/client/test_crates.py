@@ -1,7 +1,5 @@
-#!/usr/bin/env python3
 """Packages the crates that can be published, and checks that each archive has all files that its build reads."""
 
-import argparse
 import json
 import os
 import pathlib
@@ -10,7 +8,9 @@ import subprocess
 import tarfile
 import tempfile
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
+from clusters import ROOT
+from e2e.support import IS_COMPLETE
+
 # The crates, and the files that each one needs besides its code, README and licence.
 CRATES = {"nezha-api": ["NOTICE", "build.rs"], "nezha-client": [], "nezha-transport": []}
 
@@ -33,22 +33,16 @@ def check(package, target):
     print(f"{stem}.crate has all {len(set(needed))} files that it needs")
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--all", action="store_true", help="also compile the archives, and deny warnings of rustdoc")
-    options = parser.parse_args()
+def test_the_archives_are_complete():
+    """`make test-all` also compiles the archives, and denies warnings of rustdoc."""
     packages = json.loads(cargo("metadata", "--format-version=1", "--no-deps"))["packages"]
     public = {package["name"]: package for package in packages if package["publish"] != []}
     assert public.keys() == CRATES.keys(), f"only {list(CRATES)} may lack `publish = false`, found {list(public)}"
     # In a used directory, cargo could compile nezha-client with an older archive of nezha-transport.
     with tempfile.TemporaryDirectory(dir=ROOT / "target") as target:
         selection = [f"--target-dir={target}", *(f"--package={name}" for name in CRATES)]
-        cargo("package", "--allow-dirty", *selection, *([] if options.all else ["--no-verify"]))
+        cargo("package", "--allow-dirty", *selection, *([] if IS_COMPLETE else ["--no-verify"]))
         for package in public.values():
             check(package, target)
-        if options.all:
+        if IS_COMPLETE:
             cargo("doc", "--no-deps", *selection, RUSTDOCFLAGS="--deny=warnings")
-
-
-if __name__ == "__main__":
-    main()

@@ -1,30 +1,26 @@
-#!/usr/bin/env python3
 """Runs the programs of proto/client/examples/ against three members, and kills and pauses them.
 
 On an overloaded machine, a running program may lose its lease. The checks therefore hold for any number of elections.
 """
 
-import argparse
 import base64
 import contextlib
 import json
 import os
-import pathlib
 import signal
 import subprocess
-import sys
 import threading
 
-sys.path.append(str(pathlib.Path(__file__).resolve().parents[1] / "etcd"))
+import pytest
 
-import gateway_client
-from servers import GO, ROOT, Nezha, clusters, start
+from clusters import ROOT, wait_for
+from e2e.servers import Nezha
+from e2e.support import PYTHON, build_go
 
 SOURCES = ROOT / "proto/client/examples"
 MIB = 1 << 20
 # Seconds after which a test stops waiting for a program.
-TIMEOUT = 180
-wait_for = clusters.wait_for
+PROGRAM_TIMEOUT = 180
 
 
 class Steady(Nezha):
@@ -37,7 +33,7 @@ def encode(text):
     return base64.b64encode(text.encode()).decode()
 
 
-class Fixture(contextlib.ExitStack):
+class Examples(contextlib.ExitStack):
     """A cluster, and the programs that one test has started."""
 
     def __init__(self, cluster, programs):
@@ -48,7 +44,7 @@ class Fixture(contextlib.ExitStack):
         return [self.programs / program, ",".join(self.cluster.endpoints()), *words]
 
     def run(self, *words, **more):
-        return subprocess.check_output(self.command(*words), timeout=TIMEOUT, **more)
+        return subprocess.check_output(self.command(*words), timeout=PROGRAM_TIMEOUT, **more)
 
     def spawn(self, command, **more):
         process = self.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, **more))
@@ -81,51 +77,58 @@ class Fixture(contextlib.ExitStack):
     def restart(self, node):
         self.cluster.signal(node, signal.SIGKILL)
         self.cluster.execute(node)
-        self.cluster.wait_ready(TIMEOUT)
+        self.cluster.wait_ready(PROGRAM_TIMEOUT)
 
 
-def hello(fixture):
+@pytest.fixture
+def examples(start):
+    # `cargo test` builds the examples.
+    with Examples(start(Steady, 3), ROOT / "target/debug/examples") as running:
+        yield running
+
+
+def test_rust_hello(examples):
     assert 'include_str!("../examples/hello.rs")' in (ROOT / "proto/client/src/lib.rs").read_text(), "not on the first page"
     # The second run finds the key of the first one.
     for _ in range(2):
-        lines = fixture.run("hello", text=True).splitlines()
+        lines = examples.run("hello", text=True).splitlines()
         assert lines == ["wrote hi: true", "wrote hey: false", 'now: Some(b"hi")', 'at first: Some(b"hello")'], lines
 
 
-def files(fixture):
+def test_rust_files(examples):
     # A value has at most 16 MiB.
     old, new = os.urandom(17 * MIB + 1), os.urandom(2 * MIB)
-    fixture.run("files", "put", "a2", input=b"")
-    fixture.run("files", "put", "a", input=old)
-    unfinished = fixture.spawn(fixture.command("files", "put", "a"), stderr=subprocess.PIPE)
+    examples.run("files", "put", "a2", input=b"")
+    examples.run("files", "put", "a", input=old)
+    unfinished = examples.spawn(examples.command("files", "put", "a"), stderr=subprocess.PIPE)
     unfinished.stdin.write(bytes(MIB))
     unfinished.stdin.flush()
-    wait_for("a chunk of the unfinished upload", lambda: fixture.count("files/a/chunks/") == 19)
-    reader = fixture.spawn(fixture.command("files", "get", "a"), bufsize=0)
+    wait_for("a chunk of the unfinished upload", lambda: examples.count("files/a/chunks/") == 19)
+    reader = examples.spawn(examples.command("files", "get", "a"), bufsize=0)
     first = reader.stdout.read(1)
 
-    fixture.run("files", "put", "a", input=new)
-    assert first + reader.communicate(timeout=TIMEOUT)[0] == old and reader.returncode == 0, "the reader lost the old file"
-    _, error = unfinished.communicate(b"more", timeout=TIMEOUT)
+    examples.run("files", "put", "a", input=new)
+    assert first + reader.communicate(timeout=PROGRAM_TIMEOUT)[0] == old and reader.returncode == 0, "the reader lost the old file"
+    _, error = unfinished.communicate(b"more", timeout=PROGRAM_TIMEOUT)
     assert unfinished.returncode == 1 and b"a newer upload" in error, error
-    assert fixture.run("files", "get", "a") == new
-    assert fixture.count("files/a/chunks/") == 2, "old chunks remain"
-    assert fixture.run("files", "get", "a2") == b""
+    assert examples.run("files", "get", "a") == new
+    assert examples.count("files/a/chunks/") == 2, "old chunks remain"
+    assert examples.run("files", "get", "a2") == b""
 
 
-def discovery(fixture):
+def test_rust_discovery(examples):
     def wait_listed(*addresses):
         line = "{" + ", ".join(map(json.dumps, addresses)) + "}"
         wait_for(f"the addresses {line}", lambda: watcher.lines[-1:] == [line])
 
-    killed = fixture.start("discovery", "web", "register", "a:1")
-    fixture.start("discovery", "web2", "register", "other:1")
-    wait_for("the first address", lambda: fixture.count("services/web/"))
-    watcher = fixture.start("discovery", "web", "watch")
+    killed = examples.start("discovery", "web", "register", "a:1")
+    examples.start("discovery", "web2", "register", "other:1")
+    wait_for("the first address", lambda: examples.count("services/web/"))
+    watcher = examples.start("discovery", "web", "watch")
     wait_listed("a:1")
-    paused, _ = (fixture.start("discovery", "web", "register", address) for address in ("b:1", "c:1"))
+    paused, _ = (examples.start("discovery", "web", "register", address) for address in ("b:1", "c:1"))
     wait_listed("a:1", "b:1", "c:1")
-    fixture.restart(fixture.cluster.leader())
+    examples.restart(examples.cluster.leader())
     killed.kill()
     paused.send_signal(signal.SIGSTOP)
     wait_listed("c:1")
@@ -133,24 +136,24 @@ def discovery(fixture):
     wait_listed("b:1", "c:1")
 
 
-def election(fixture):
+def test_rust_election(examples):
     def report(revision=0):
         """Returns the token, the writer and the revision of the report, or None."""
-        for kv in fixture.call("range", {"key": encode("report"), "revision": revision}).get("kvs", []):
+        for kv in examples.call("range", {"key": encode("report"), "revision": revision}).get("kvs", []):
             token, name = base64.b64decode(kv["value"]).decode().split()
             return int(token), name, int(kv["mod_revision"])
 
     def take_leader():
         return candidates.pop(wait_for("a new leader", lambda: (last := report()) and last[1] in candidates and last[1]))
 
-    candidates = {name: fixture.start("election", name) for name in "abc"}
+    candidates = {name: examples.start("election", name) for name in "abc"}
     take_leader().kill()
     paused = take_leader()
     paused.send_signal(signal.SIGSTOP)
     take_leader()
     paused.send_signal(signal.SIGCONT)
     wait_for("the former leader to notice", lambda: any("no longer the leader" in line for line in paused.lines))
-    wait_for("its new campaign", lambda: fixture.count("election/") == 2)
+    wait_for("its new campaign", lambda: examples.count("election/") == 2)
     reports = [report()]
     while earlier := report(reports[0][2] - 1):
         reports.insert(0, earlier)
@@ -158,53 +161,32 @@ def election(fixture):
     assert len({each[0] for each in reports}) == len({each[:2] for each in reports}) >= 3, reports
 
 
-def python(fixture):
-    gateway_client.install()
-    command, env = [sys.executable, "-B", SOURCES / "etcd/counter.py"], os.environ | {"PYTHONPATH": sys.path[-1]}
-    runs = [fixture.spawn([*command, endpoint], env=env) for endpoint in fixture.cluster.endpoints()]
-    values = [int(run.communicate(timeout=TIMEOUT)[0]) for run in runs]
+def test_python(examples):
+    runs = [examples.spawn([PYTHON, SOURCES / "etcd/counter.py", endpoint]) for endpoint in examples.cluster.endpoints()]
+    values = [int(run.communicate(timeout=PROGRAM_TIMEOUT)[0]) for run in runs]
     assert sorted(values) == [1, 2, 3], values
 
 
-def go(fixture):
+def test_golang(examples):
     def create(key):
         absent = {"key": encode(key), "target": "VERSION", "version": 0}
-        fixture.call("txn", {"compare": [absent], "success": [{"request_put": {"key": encode(key), "value": encode("1")}}]})
+        examples.call("txn", {"compare": [absent], "success": [{"request_put": {"key": encode(key), "value": encode("1")}}]})
 
-    program = ROOT / "target/test/go_follow"
-    source = program.with_suffix(".go")
+    source = ROOT / "target/test/go_follow.go"
     # Debian has the client of etcd 3.4, with another import path.
     source.write_text((SOURCES / "etcd/follow.go").read_text().replace("etcd/client/v3", "etcd/clientv3"))
-    subprocess.run(["go", "build", "-o", program, source], env=os.environ | GO, check=True)
+    program = build_go(source, "follow")
     create("app/a")
-    lines = fixture.start(program, "app/").lines
+    lines = examples.start(program, "app/").lines
     wait_for("the existing key", lambda: lines)
     create("app/b")
     create("apple")
-    for node in fixture.cluster.nodes:
-        fixture.restart(node)
-    fixture.call("deleterange", {"key": encode("app/a")})
+    for node in examples.cluster.nodes:
+        examples.restart(node)
+    examples.call("deleterange", {"key": encode("app/a")})
     wait_for("the changes", lambda: len(lines) >= 3)
     assert lines == ["PUT app/a 1", "PUT app/b 1", "DELETE app/a"], lines
 
 
-TESTS = {"rust": [hello, files, election, discovery], "python": [python], "go": [go]}
-
-
-def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("language", choices=TESTS)
-    parser.add_argument("--kvd", default=ROOT / "target/release/kvd", help="program of Nezha [default: %(default)s]")
-    options = parser.parse_args()
-    untested = {file.stem for file in SOURCES.glob("*.rs")} - {test.__name__ for test in TESTS["rust"]}
-    assert not untested, f"examples without a test: {untested}"
-    with start((Steady, options.kvd, 3)) as [cluster]:
-        for test in TESTS[options.language]:
-            # `cargo test` builds the examples.
-            with Fixture(cluster, ROOT / "target/debug/examples") as fixture:
-                test(fixture)
-            print(f"example {test.__name__}: ok", flush=True)
-
-
-if __name__ == "__main__":
-    clusters.run_script(main)
+def test_each_example_in_rust_has_a_test():
+    assert all(f"test_rust_{file.stem}" in globals() for file in SOURCES.glob("*.rs"))

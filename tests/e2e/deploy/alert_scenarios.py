@@ -5,38 +5,34 @@ A scenario is a generator. It yields the members for which the alert must fire, 
 
 import contextlib
 import dataclasses
-import pathlib
 import shutil
 import signal
 import subprocess
-import sys
 import threading
 import time
 import typing
 
-sys.path.append(str(pathlib.Path(__file__).resolve().parents[2] / "tests/etcd"))
+from clusters import ROOT, wait_for
+from e2e.servers import Nezha
+from e2e.support import KVCTL, KVD, TIMEOUT, run
 
-import servers
-from servers import clusters
 
-
-class Cluster(servers.Nezha):
-    """A cluster of real processes. `programs` has the paths `kvd`, `kvctl` and `planted_kvd`."""
+class Cluster(Nezha):
+    """A cluster of real processes."""
 
     # Small files and caches, because many clusters run at the same time. The timeout avoids elections on a
     # busy machine.
     options = ("--log-segment-bytes=4MiB", "--log-cache-bytes=1MiB", "--heartbeat-interval=500ms", "--election-timeout=3s")
     prefix = ()
 
-    def __init__(self, programs, directory, ports, node_count):
-        super().__init__(programs.kvd, directory, node_count)
-        self.programs = programs
+    def __init__(self, directory, ports, node_count):
+        super().__init__(KVD, directory, node_count)
         self.client_ports, self.peer_ports = ([next(ports) for _ in self.nodes] for _ in range(2))
 
     def command(self, node):
         return [*self.prefix, *super().command(node)]
 
-    def wait_ready(self, wait=servers.TIMEOUT):
+    def wait_ready(self, wait=TIMEOUT):
         super().wait_ready(wait)
 
     def kill(self, *nodes):
@@ -55,10 +51,7 @@ class Cluster(servers.Nezha):
         return [leader, *(node for node in self.nodes if node != leader)]
 
     def kvctl(self, *words, nodes=None, check=True):
-        command = [self.programs.kvctl, f"--endpoints={','.join(self.endpoints(nodes))}", *words]
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=900)
-        if check and done.returncode != 0:
-            raise clusters.Failed(f"kvctl {' '.join(words)}: {done.stderr}")
+        run(KVCTL, f"--endpoints={','.join(self.endpoints(nodes))}", *words, check=check, timeout=900)
 
     def put(self, key, value):
         self.kvctl("--timeout=60s", "put", key, value)
@@ -142,7 +135,7 @@ def changed_byte_in_a_value(cluster):
     # Removes the value from the cache of the log.
     cluster.load(24, 1 << 18)
     follower = cluster.leader_first()[1]
-    cluster.use(follower, servers.TIMEOUT)
+    cluster.use(follower, TIMEOUT)
     # A repair would clear the mark.
     cluster.kvctl("gc", "pause", nodes=[follower])
     for path in (cluster.data_dir(follower) / "log").iterdir():
@@ -165,7 +158,7 @@ def certificate_for_29_days(cluster):
 
 def prepare_wrong_snapshot(cluster):
     """Stops a follower, so that it needs a snapshot, which lacks a key. Returns the leader, the other follower, and this one."""
-    cluster.binary, cluster.prefix = cluster.programs.planted_kvd, ("env", "NEZHA_PLANTED_BUG=snapshot-misses-last")
+    cluster.binary, cluster.prefix = ROOT / "target/debug/kvd", ("env", "NEZHA_PLANTED_BUG=snapshot-misses-last")
     # The receiver would notice that a part of the history is missing.
     cluster.options += ("--history=off",)
     cluster.stop()
@@ -248,7 +241,7 @@ def record_backup(cluster, chain, age_seconds):
         done = subprocess.run([*curl, url], input=len(message).to_bytes(5, "big") + message, capture_output=True)
         return b"grpc-status: 0" in done.stdout
 
-    clusters.wait_for("RecordBackup", recorded)
+    wait_for("RecordBackup", recorded)
 
 
 @scenario("NezhaBackupLags", 1)

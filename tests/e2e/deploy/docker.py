@@ -1,61 +1,26 @@
-"""Functions of the tests for Docker, Compose and the containers of a cluster. Needs only Python's standard library."""
+"""Functions of the tests for Docker, Compose and the containers of a cluster."""
 
 import json
 import os
 import pathlib
 import subprocess
 import tempfile
-import time
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
+from clusters import ROOT, Failed, wait_for
+from e2e.support import expect, output, run
+
 COMPOSE = ROOT / "deploy/compose.sh"
 # Without these options, `down` does not remove the containers of the profiles.
 EVERYTHING = [f"--profile={name}" for name in ("spare", "tools", "ycsb", "monitoring", "backup")]
 MIB = 1 << 20
 
 
-class Failed(Exception):
-    """A failed command or check."""
-
-
-def require(holds, what):
-    if not holds:
-        raise Failed(what)
-
-
-def run(*words, check=True, timeout=120, **more):
-    """Runs a command and returns the completed process. If it fails and `check` is set, raises Failed with its output."""
-    words = [str(word) for word in words]
-    done = subprocess.run(words, capture_output=True, text=True, timeout=timeout, **more)
-    if check and done.returncode != 0:
-        raise Failed(f"{' '.join(words)}: exit code {done.returncode}\n{done.stdout}{done.stderr}")
-    return done
-
-
-def out(*words, **more):
-    return run(*words, **more).stdout.strip()
-
-
 def docker(*words, **more):
-    return out("docker", *words, **more)
+    return output("docker", *words, **more)
 
 
 def inspect(what):
     return json.loads(docker("inspect", what))[0]
-
-
-def until(what, seconds, ready, pause=0.2):
-    """Waits until `ready()` returns a true value, and returns it. Raises Failed with the last error after `seconds`."""
-    end, trouble = time.monotonic() + seconds, None
-    while time.monotonic() < end:
-        try:
-            answer = ready()
-            if answer:
-                return answer
-        except (Failed, subprocess.TimeoutExpired) as error:
-            trouble = error
-        time.sleep(pause)
-    raise Failed(f"timeout after {seconds} s: {what}" + (f"; last error: {trouble}" if trouble else ""))
 
 
 class Disks:
@@ -70,7 +35,7 @@ class Disks:
         for name, file in self.files.items():
             with open(file, "wb") as image:
                 image.truncate(self.mib * MIB)
-            self.devices[name] = out("losetup", "--find", "--show", file)
+            self.devices[name] = output("losetup", "--find", "--show", file)
             self.format(name)
 
     def format(self, name):
@@ -85,7 +50,7 @@ class Disks:
         """Removes the disks, also those of an earlier run."""
         for file in self.files.values():
             if file.exists():
-                for device in out("losetup", "--noheadings", "--output", "NAME", "--associated", file).split():
+                for device in output("losetup", "--noheadings", "--output", "NAME", "--associated", file).split():
                     # The kernel detaches a mounted device after the last unmount.
                     run("losetup", "--detach", device)
                 file.unlink()
@@ -117,7 +82,7 @@ class Cluster:
         labels = {"project": self.project, "service": node, "oneoff": "False"}
         filters = [f"--filter=label=com.docker.compose.{label}={value}" for label, value in labels.items()]
         found = docker("ps", "--all", "--quiet", *filters).split()
-        require(len(found) == 1, f"{node} has {len(found)} containers")
+        expect(len(found) == 1, f"{node} has {len(found)} containers")
         return found[0]
 
     def is_running(self, node):
@@ -141,7 +106,7 @@ class Cluster:
             leaders = [member["name"] for member in status["members"] if member["id"] == status["leader_id"]]
             return leaders and leaders[0]
 
-        return until("a leader", 30, find)
+        return wait_for("a leader", find, 30)
 
     def followers(self):
         leader = self.leader()
@@ -156,14 +121,14 @@ class Cluster:
                 raise Failed(status and status["summary"])
             # Clients continue to write, so that a small lag is normal.
             lagging = [member["name"] for member in status["members"] if (member["lag"] or 0) > 1000]
-            require(not lagging, f"lagging members: {lagging}")
+            expect(not lagging, f"lagging members: {lagging}")
             return self.kvctl("health", "--cluster", check=False).returncode == 0
 
-        return until("all members are healthy", seconds, healthy)
+        return wait_for("all members are healthy", healthy, seconds)
 
     def wait_docker_says(self, node, health, seconds):
         says = lambda: inspect(self.id(node))["State"]["Health"]["Status"]
-        until(f"Docker reports {node} as {health}", seconds, lambda: says() == health)
+        wait_for(f"Docker reports {node} as {health}", lambda: says() == health, seconds)
 
     def volume_path(self, node):
         return pathlib.Path(docker("volume", "inspect", self.network(node), "--format", "{{.Mountpoint}}"))
@@ -216,7 +181,7 @@ class Attendant:
             answer = self.process.stdout.readline()
         except BrokenPipeError:
             answer = ""
-        require(answer, f"the clients ended with exit code {self.process.poll()}; see their output above")
+        expect(answer, f"the clients ended with exit code {self.process.poll()}; see their output above")
         return json.loads(answer)
 
     def end(self):

@@ -3,7 +3,8 @@
 import pathlib
 import stat
 
-from engine import docker, inspect, require, run
+from e2e.deploy.docker import docker, inspect
+from e2e.support import expect, run
 
 USER = 65532
 # etcd is a link to kvd.
@@ -16,13 +17,13 @@ DOCKERS = {".dockerenv", "etc/hosts", "etc/hostname", "etc/resolv.conf", "etc/mt
 def check_image(image):
     """Checks that the image contains only two programs, their libraries, licences and four text files. Returns the libraries."""
     config = inspect(image)["Config"]
-    require(config["User"] == f"{USER}:{USER}", f"the image's user is {config['User']}")
-    require(list(config["Volumes"]) == ["/data"], f"volumes {config['Volumes']}")
-    require(config["StopSignal"] == "SIGTERM", f"stop signal {config['StopSignal']}")
-    require(config["Healthcheck"]["Test"][:2] == ["CMD", "kvctl"], f"health check {config['Healthcheck']}")
-    require(config["Entrypoint"] == ["kvd"], f"entrypoint {config['Entrypoint']}")
+    expect(config["User"] == f"{USER}:{USER}", f"the image's user is {config['User']}")
+    expect(list(config["Volumes"]) == ["/data"], f"volumes {config['Volumes']}")
+    expect(config["StopSignal"] == "SIGTERM", f"stop signal {config['StopSignal']}")
+    expect(config["Healthcheck"]["Test"][:2] == ["CMD", "kvctl"], f"health check {config['Healthcheck']}")
+    expect(config["Entrypoint"] == ["kvd"], f"entrypoint {config['Entrypoint']}")
     for label in ("title", "description", "licenses", "version", "revision", "created"):
-        require(config["Labels"].get(f"org.opencontainers.image.{label}"), f"the label {label} is missing")
+        expect(config["Labels"].get(f"org.opencontainers.image.{label}"), f"the label {label} is missing")
     made = docker("create", image)
     try:
         listed = run("sh", "-c", f"docker export {made} | tar --list --verbose --numeric-owner").stdout.splitlines()
@@ -31,17 +32,17 @@ def check_image(image):
     files = set()
     for line in listed:
         mode, owner, *_, name = line.split(" -> ")[0].split(" link to ")[0].split()
-        require("s" not in mode.lower(), f"{name} is set-id: {mode}")
+        expect("s" not in mode.lower(), f"{name} is set-id: {mode}")
         if mode.startswith("d"):
             if name == "data/":
-                require((mode, owner) == ("drwx------", f"{USER}/{USER}"), f"/data is {mode} {owner}")
+                expect((mode, owner) == ("drwx------", f"{USER}/{USER}"), f"/data is {mode} {owner}")
             continue
         files.add(name)
     libraries = {name for name in files if ".so" in pathlib.PurePath(name).name}
     licenses = {name for name in files if name.startswith(("usr/share/doc/", "usr/share/common-licenses/"))}
     extra = files - PROGRAMS - TEXTS - DOCKERS - libraries - licenses
-    require(PROGRAMS | TEXTS <= files, f"missing files in the image: {(PROGRAMS | TEXTS) - files}")
-    require(not extra, f"unexpected files in the image: {sorted(extra)}")
+    expect(PROGRAMS | TEXTS <= files, f"missing files in the image: {(PROGRAMS | TEXTS) - files}")
+    expect(not extra, f"unexpected files in the image: {sorted(extra)}")
     return sorted(libraries)
 
 
@@ -51,7 +52,7 @@ def check_container(cluster, node, program="kvd", folder="/data", mount_type="vo
     host, config = found["HostConfig"], found["Config"]
 
     def holds(what, holds):
-        require(holds, f"{node}: check failed: {what}")
+        expect(holds, f"{node}: check failed: {what}")
 
     holds("the root file system is read-only", host["ReadonlyRootfs"])
     holds("all capabilities are dropped", host["CapDrop"] == ["ALL"] and not host["CapAdd"])
@@ -98,7 +99,7 @@ def virtual(fields):
 
 def check_networks(cluster, image):
     """Checks that clients can neither resolve the members' peer names nor connect to the peer port."""
-    require(inspect(cluster.network("peers"))["Internal"], "the members' network is not internal")
+    expect(inspect(cluster.network("peers"))["Internal"], "the members' network is not internal")
 
     def ask(network, endpoint):
         container = ["docker", "run", "--rm", "--no-healthcheck", "--network", cluster.network(network)]
@@ -107,12 +108,12 @@ def check_networks(cluster, image):
 
     node = cluster.nodes[0]
     done = ask("clients", f"{node}:7379")
-    require(done.returncode == 0, f"a client cannot connect to {node}: {done.stdout}{done.stderr}")
+    expect(done.returncode == 0, f"a client cannot connect to {node}: {done.stdout}{done.stderr}")
     done = ask("clients", f"{cluster.address(node, 'clients')}:7380")
-    require("refused" in done.stdout, f"a client can connect to the peer port: {done.stdout}{done.stderr}")
+    expect("refused" in done.stdout, f"a client can connect to the peer port: {done.stdout}{done.stderr}")
     done = ask("clients", f"{node}.peers:7380")
-    require(done.returncode == 6 and "healthy: " in done.stdout, f"{done.stdout}{done.stderr}")
-    require("lookup" in done.stdout or "resol" in done.stdout, f"a client can resolve the peer names: {done.stdout}")
+    expect(done.returncode == 6 and "healthy: " in done.stdout, f"{done.stdout}{done.stderr}")
+    expect("lookup" in done.stdout or "resol" in done.stdout, f"a client can resolve the peer names: {done.stdout}")
     # In the members' network, the name resolves and the connection succeeds.
     done = ask("peers", f"{node}.peers:7380")
-    require("refused" not in done.stdout and "lookup" not in done.stdout, f"{done.stdout}{done.stderr}")
+    expect("refused" not in done.stdout and "lookup" not in done.stdout, f"{done.stdout}{done.stderr}")

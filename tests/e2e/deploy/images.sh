@@ -2,7 +2,7 @@
 # Builds two images for the cluster test: nezha:test from the release build, and nezha:test-next with another
 # version of kvd. Only the program kvd contains the version, so that the second build only links it again.
 set -euo pipefail
-cd "$(dirname "$0")/../.."
+cd "$(dirname "$0")/../../.."
 
 version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -1)
 NEZHA_VERSION="$version+next" deploy/setup/build.sh next kvd

@@ -6,7 +6,7 @@
 #   machines.sh down NAME            removes the machines and their data
 #   machines.sh probe                checks that this host can run them
 set -euo pipefail
-deploy=$(dirname "$0")/..
+deploy=$(dirname "$0")/../../../deploy
 
 # The containers are not privileged: they have no devices of the host, and /sys and /proc/sys are read-only.
 # systemd needs to mount, also for the sandboxes of its units.

@@ -1,6 +1,6 @@
 # Tests of rules.yml: `promtool test rules rules_test.yml`. Each alert fires for n1, and not for n2.
 
-rule_files: [rules.yml]
+rule_files: [../../../deploy/monitoring/rules.yml]
 evaluation_interval: 1m
 
 tests:

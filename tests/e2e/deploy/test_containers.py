@@ -1,47 +1,43 @@
-#!/usr/bin/env python3
 """Injects the faults that the documentation promises to tolerate into a cluster of containers under load.
 
 The test runs the three nodes of deploy/compose.yaml on small disks. `nezha-jepsen attend` runs the clients: four clients
 write new keys without a pause, with a timeout of one second, and a dozen read, write, compare and scan a few keys. After
 each fault, it reads all data from every member and checks the complete history: no acknowledged value is lost, and all
-responses are linearizable. See --help, and `make test ONLY=containers`.
+responses are linearizable. The tests continue on the same cluster.
 """
 
-import argparse
 import contextlib
 import json
-import random
 import shutil
-import sys
 import time
 
-import hardening
-from engine import ROOT, Attendant, Cluster, Disks, Failed, docker, inspect, require, run, until
+import pytest
+
+from clusters import ROOT, Failed, say, wait_for
+from e2e.deploy import hardening
+from e2e.deploy.docker import Attendant, Cluster, Disks, docker, inspect
+from e2e.support import expect, on_failure, run
 
 PROJECT, SUBNET = "nezha-test", "10.239.80.0/24"
+# images.sh builds them.
+IMAGE, NEXT_IMAGE = "nezha:test", "nezha:test-next"
 DISK_MIB = 1024
 # Maximum time without an acknowledged write in milliseconds: after a crash or pause of the leader, and after
 # other faults.
 CRASH_MS, OTHER_MS = 3000, 10_000
 
 
-class Test:
-    def __init__(self, options, directory):
-        self.image, self.next_image = options.image, options.next_image
-        self.seed, self.pick = options.seed, options.pick
+class Loaded:
+    """A cluster under load."""
+
+    def __init__(self, directory):
         self.directory = directory
         self.disks = Disks(directory, ["n1", "n2", "n3", "n4"], DISK_MIB)
-        self.cluster = Cluster(PROJECT, self.image, SUBNET, directory / "compose.json")
+        self.cluster = Cluster(PROJECT, IMAGE, SUBNET, directory / "compose.json")
         self.backup = directory / "backup"
         self.cluster.env["NEZHA_BACKUP"] = str(self.backup)
         self.attendant = None
         self.figures = {}
-        self.began = time.monotonic()
-
-    def say(self, text):
-        print(f"[{time.monotonic() - self.began:5.0f} s] {text}", flush=True)
-
-    # Before and after
 
     def make(self):
         self.cluster.down()
@@ -61,20 +57,18 @@ class Test:
         self.disks.remove()
         shutil.rmtree(self.backup, ignore_errors=True)
 
-    # Checks after each fault
-
     def check(self):
         """Checks that no acknowledged write is lost, all responses were correct, and all members have the same data."""
         members = ",".join(f"{node}={node}:7379" for node in self.cluster.nodes)
         found = self.attendant.order("check", members)
-        require(not found["findings"], "findings:\n  " + "\n  ".join(found["findings"][:20]))
-        require(not found["undecided"], f"undecided: {found['undecided'][:5]}")
+        expect(not found["findings"], "findings:\n  " + "\n  ".join(found["findings"][:20]))
+        expect(not found["undecided"], f"undecided: {found['undecided'][:5]}")
         counts = found["counts"]
-        require(counts["of these without a final read"] == 0 and counts["acknowledged writes lost"] == 0, counts)
+        expect(counts["of these without a final read"] == 0 and counts["acknowledged writes lost"] == 0, counts)
         self.cluster.kvctl("check", "replicas")
         return counts["keys with an acknowledged write"]
 
-    def serves_within(self, name, limit_ms, since=None):
+    def serves_within(self, name, limit_ms):
         """Checks and returns the longest time since the mark in which a client had no acknowledged write."""
         found = self.attendant.order("outage")
         self.figures[name] = found["longest_ms"]
@@ -94,10 +88,8 @@ class Test:
         self.cluster.wait_healthy()
         both = self.serves_within(f"{name}, including the recovery", limit_ms)
         keys = self.check()
-        self.say(f"{name}: at most {hurt} ms without an acknowledged write, {both} ms including the recovery; "
+        say(f"{name}: at most {hurt} ms without an acknowledged write, {both} ms including the recovery; "
                  f"all {keys} keys with acknowledged writes exist")  # fmt: skip
-
-    # Faults
 
     def start(self):
         began = time.monotonic()
@@ -110,194 +102,181 @@ class Test:
         for node in self.cluster.nodes:
             self.cluster.wait_docker_says(node, "healthy", 20)
         self.figures["start to first acknowledged write"] = round(first * 1000)
-        self.say(f"started: containers after {up:.1f} s, first acknowledged write after {first:.1f} s")
-        self.attendant = Attendant(self.cluster, self.image, self.directory)
+        say(f"started: containers after {up:.1f} s, first acknowledged write after {first:.1f} s")
+        self.attendant = Attendant(self.cluster, IMAGE, self.directory)
         self.attendant.order("mark")
         time.sleep(3)
-        self.say(f"no fault: at most {self.serves_within('no fault', CRASH_MS)} ms without an acknowledged write")
-
-    def hardened(self):
-        libraries = hardening.check_image(self.image)
-        self.say(f"the image contains two programs and {len(libraries)} libraries")
-        for node in self.cluster.nodes:
-            hardening.check_container(self.cluster, node)
-        hardening.check_networks(self.cluster, self.image)
-        self.say("all containers are hardened and have no shell; clients cannot connect to the peer port")
-
-    def kill(self):
-        leader = self.cluster.leader()
-        id = self.cluster.id(leader)
-        kill, start = (lambda: docker("kill", id)), (lambda: docker("start", id))
-        self.fault("the leader's container is killed", CRASH_MS, kill, start)
-
-    def crash(self):
-        """Kills the process and not the container, which must restart automatically."""
-        leader = self.cluster.leader()
-        restarts = lambda: inspect(self.cluster.id(leader))["RestartCount"]
-        before = restarts()
-        pid = inspect(self.cluster.id(leader))["State"]["Pid"]
-        self.fault("the leader's process is killed", CRASH_MS, lambda: run("kill", "-KILL", pid))
-        require(restarts() == before + 1, f"{leader} did not restart automatically")
-
-    def pause(self):
-        id = self.cluster.id(self.cluster.leader())
-        pause, unpause = (lambda: docker("pause", id)), (lambda: docker("unpause", id))
-        self.fault("the leader's container is paused", CRASH_MS, pause, unpause, hold=5)
-
-    def cut_off(self, *networks):
-        leader = self.cluster.leader()
-        addresses = {}
-
-        def cut():
-            for network in networks:
-                addresses[network] = self.cluster.disconnect(leader, network)
-
-        def heal():
-            if networks == ("peers",):
-                # The node runs and accepts connections, but cannot serve linearizable reads.
-                self.cluster.wait_docker_says(leader, "unhealthy", 30)
-            for network in networks:
-                self.cluster.connect(leader, network, addresses[network])
-
-        names = {("peers",): "the members' network", ("clients",): "the clients' network"}
-        # The node gets a new address. Members need time to detect by pings that their connections to the old
-        # one are dead.
-        hold = 9.0 if networks == ("clients",) else 3.0
-        self.fault(f"the leader is disconnected from {names.get(networks, 'both networks')}", OTHER_MS, cut, heal, hold)
-
-    def fill(self, node, name):
-        """Fills the disk of a node completely."""
-        ballast = self.cluster.volume_path(node) / "ballast"
-
-        def fill():
-            run("dd", "if=/dev/zero", f"of={ballast}", "bs=1M", check=False)
-            left = shutil.disk_usage(ballast.parent).free
-            require(left < 1 << 20, f"the disk of {node} is not full: {left} bytes free")
-
-        self.fault(name, OTHER_MS, fill, ballast.unlink, hold=6)
-
-    def fill_follower(self):
-        self.fill(self.cluster.followers()[0], "a follower's disk is full")
-
-    def fill_leader(self):
-        self.fill(self.cluster.leader(), "the leader's disk is full")
-
-    def replace(self):
-        """Deletes the volume of a member. The member must not start under its old name, and a new member replaces it."""
-        lost, new = self.cluster.followers()[-1], "n4"
-
-        def lose():
-            docker("rm", "--force", self.cluster.id(lost))
-            docker("volume", "rm", self.cluster.network(lost))
-            self.disks.format(lost)
-            self.cluster.nodes.remove(lost)
-            self.cluster.compose("up", "--detach", "--no-deps", lost)
-            until(f"{lost} refuses to start", 30, lambda: inspect(self.cluster.id(lost))["RestartCount"] > 0)
-            require("kvctl member remove" in self.cluster.logs(lost), self.cluster.logs(lost))
-            docker("rm", "--force", self.cluster.id(lost))
-
-        def replace():
-            self.cluster.kvctl("member", "remove", lost)
-            addresses = ["--peer-addr", f"{new}.peers:7380", "--client-addr", f"{new}:7379"]
-            self.cluster.kvctl("member", "add", new, *addresses, "--no-wait")
-            self.cluster.compose("--profile", "spare", "up", "--detach", "--no-deps", new)
-            promoted = lambda: self.cluster.kvctl("member", "promote", new, check=False).returncode == 0
-            until(f"{new} is a voter", 40, promoted)
-            self.cluster.nodes.append(new)
-
-        self.fault(f"a member's volume is lost, and {new} replaces the member", OTHER_MS, lose, replace)
-        ids = {member["name"]: member["id"] for member in self.cluster.status()["members"]}
-        require(ids[new] == 4 and lost not in ids, f"members {ids}")
-
-    def roll(self):
-        """Upgrades the members one after another, the leader last."""
-        version = inspect(self.next_image)["Config"]["Labels"]["org.opencontainers.image.version"]
-        before = {member["version"] for member in self.cluster.status()["members"]}
-        require(version not in before, f"{self.next_image} has the same version as the running members: {version}")
-
-        def roll():
-            for node in self.cluster.followers() + [self.cluster.leader()]:
-                self.cluster.compose("--profile", "spare", "up", "--detach", "--no-deps", node, image=self.next_image)
-                self.cluster.wait_healthy()
-
-        self.fault(f"rolling upgrade to {version}", OTHER_MS, roll, hold=1)
-        after = {member["name"]: member["version"] for member in self.cluster.status()["members"]}
-        require(set(after.values()) == {version}, f"versions after the rolling upgrade: {after}")
-        self.cluster.env["NEZHA_IMAGE"] = self.next_image
-
-    def stop_and_start(self):
-        """Stops and starts all members at once. Measures the time from the start, because no member serves clients before."""
-        self.cluster.compose("stop", *self.cluster.nodes)
-        codes = {node: inspect(self.cluster.id(node))["State"]["ExitCode"] for node in self.cluster.nodes}
-        require(not any(codes.values()), f"exit codes after the stop: {codes}")
-        ids = [self.cluster.id(node) for node in self.cluster.nodes]
-        self.fault("all are stopped and started", OTHER_MS, lambda: docker("start", *ids))
-
-    def back_up(self):
-        """Runs the continuous backup under load. docs/using/quickstart.md tests the restore."""
-        shutil.rmtree(self.backup, ignore_errors=True)
-        run("install", "-d", "-m", "0700", "-o", hardening.USER, self.backup)
-        self.cluster.compose("--profile", "backup", "up", "--detach", "backup")
-        until("a snapshot in the backup", 180, lambda: "saved a snapshot" in self.cluster.logs("backup"))
-        hardening.check_container(self.cluster, "backup", "kvctl", "/backup", "bind")
-        verified = self.cluster.kvctl("backup", "verify", "/backup", via="backup").stdout.strip()
-        self.say(f"the container of the backup is hardened; {verified}")
-
-    def run(self):
-        self.make()
-        self.start()
-        self.hardened()
-        faults = [
-            self.kill,
-            self.crash,
-            self.pause,
-            lambda: self.cut_off("peers"),
-            lambda: self.cut_off("peers", "clients"),
-            lambda: self.cut_off("clients"),
-            self.fill_follower,
-            self.fill_leader,
-        ]
-        for fault in random.Random(self.seed).sample(faults, self.pick or len(faults)):
-            fault()
-        self.replace()
-        self.roll()
-        self.stop_and_start()
-        self.back_up()
-        # Some containers are new: those of the replacement and of the upgrade.
-        for node in self.cluster.nodes:
-            hardening.check_container(self.cluster, node)
+        say(f"no fault: at most {self.serves_within('no fault', CRASH_MS)} ms without an acknowledged write")
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--image", default="nezha:test", help="image of the nodes (%(default)s)")
-    parser.add_argument("--next-image", default="nezha:test-next", help="image for the rolling upgrade (%(default)s)")
-    parser.add_argument("--pick", type=int, metavar="N", help="run only N of the first eight faults")
-    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="order of the faults (default: random)")
-    parser.add_argument("--keep", action="store_true", help="keep the containers running after a failure")
-    options = parser.parse_args()
+@pytest.fixture(scope="module")
+def loaded(request):
     directory = ROOT / "target/cluster-test"
     directory.mkdir(parents=True, exist_ok=True)
     (directory / "history.jsonl").unlink(missing_ok=True)
-    print(f"seed {options.seed}", flush=True)
-    test = Test(options, directory)
-    failure = None
-    try:
-        test.run()
-    except (Failed, KeyboardInterrupt) as error:
-        failure = error
-        for node in test.cluster.nodes:
+    loaded = Loaded(directory)
+
+    def print_logs():
+        for node in loaded.cluster.nodes:
             with contextlib.suppress(Failed):
-                print(f"--- end of the log of {node}\n{test.cluster.logs(node)}", file=sys.stderr)
-    if not (failure and options.keep):
-        test.unmake()
-    (directory / "figures.json").write_text(json.dumps(test.figures, indent=1))
-    if failure:
-        print(f"\nFAILED: {failure!r}\n{failure}", file=sys.stderr)
-        return 1
-    print(f"\ncluster test passed in {time.monotonic() - test.began:.0f} s; figures: {directory}/figures.json")
-    return 0
+                print(f"--- end of the log of {node}\n{loaded.cluster.logs(node)}")
+
+    try:
+        with on_failure(request, print_logs):
+            loaded.make()
+            loaded.start()
+            yield loaded
+    finally:
+        loaded.unmake()
+        (directory / "figures.json").write_text(json.dumps(loaded.figures, indent=1))
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+def test_hardened(loaded):
+    libraries = hardening.check_image(IMAGE)
+    say(f"the image contains two programs and {len(libraries)} libraries")
+    for node in loaded.cluster.nodes:
+        hardening.check_container(loaded.cluster, node)
+    hardening.check_networks(loaded.cluster, IMAGE)
+    say("all containers are hardened and have no shell; clients cannot connect to the peer port")
+
+
+@pytest.mark.drawn
+def test_kill(loaded):
+    leader = loaded.cluster.leader()
+    id = loaded.cluster.id(leader)
+    kill, start = (lambda: docker("kill", id)), (lambda: docker("start", id))
+    loaded.fault("the leader's container is killed", CRASH_MS, kill, start)
+
+
+@pytest.mark.drawn
+def test_crash(loaded):
+    """Kills the process and not the container, which must restart automatically."""
+    leader = loaded.cluster.leader()
+    restarts = lambda: inspect(loaded.cluster.id(leader))["RestartCount"]
+    before = restarts()
+    pid = inspect(loaded.cluster.id(leader))["State"]["Pid"]
+    loaded.fault("the leader's process is killed", CRASH_MS, lambda: run("kill", "-KILL", pid))
+    expect(restarts() == before + 1, f"{leader} did not restart automatically")
+
+
+@pytest.mark.drawn
+def test_pause(loaded):
+    id = loaded.cluster.id(loaded.cluster.leader())
+    pause, unpause = (lambda: docker("pause", id)), (lambda: docker("unpause", id))
+    loaded.fault("the leader's container is paused", CRASH_MS, pause, unpause, hold=5)
+
+
+@pytest.mark.drawn
+@pytest.mark.parametrize("networks", [("peers",), ("peers", "clients"), ("clients",)], ids="-".join)
+def test_cut_off(loaded, networks):
+    leader = loaded.cluster.leader()
+    addresses = {}
+
+    def cut():
+        for network in networks:
+            addresses[network] = loaded.cluster.disconnect(leader, network)
+
+    def heal():
+        if networks == ("peers",):
+            # The node runs and accepts connections, but cannot serve linearizable reads.
+            loaded.cluster.wait_docker_says(leader, "unhealthy", 30)
+        for network in networks:
+            loaded.cluster.connect(leader, network, addresses[network])
+
+    names = {("peers",): "the members' network", ("clients",): "the clients' network"}
+    # The node gets a new address. Members need time to detect by pings that their connections to the old
+    # one are dead.
+    hold = 9.0 if networks == ("clients",) else 3.0
+    loaded.fault(f"the leader is disconnected from {names.get(networks, 'both networks')}", OTHER_MS, cut, heal, hold)
+
+
+def fill_disk(loaded, node, name):
+    """Fills the disk of a node completely."""
+    ballast = loaded.cluster.volume_path(node) / "ballast"
+
+    def fill():
+        run("dd", "if=/dev/zero", f"of={ballast}", "bs=1M", check=False)
+        left = shutil.disk_usage(ballast.parent).free
+        expect(left < 1 << 20, f"the disk of {node} is not full: {left} bytes free")
+
+    loaded.fault(name, OTHER_MS, fill, ballast.unlink, hold=6)
+
+
+@pytest.mark.drawn
+def test_fill_follower(loaded):
+    fill_disk(loaded, loaded.cluster.followers()[0], "a follower's disk is full")
+
+
+@pytest.mark.drawn
+def test_fill_leader(loaded):
+    fill_disk(loaded, loaded.cluster.leader(), "the leader's disk is full")
+
+
+def test_replace(loaded):
+    """Deletes the volume of a member. The member must not start under its old name, and a new member replaces it."""
+    lost, new = loaded.cluster.followers()[-1], "n4"
+
+    def lose():
+        docker("rm", "--force", loaded.cluster.id(lost))
+        docker("volume", "rm", loaded.cluster.network(lost))
+        loaded.disks.format(lost)
+        loaded.cluster.nodes.remove(lost)
+        loaded.cluster.compose("up", "--detach", "--no-deps", lost)
+        wait_for(f"{lost} refuses to start", lambda: inspect(loaded.cluster.id(lost))["RestartCount"] > 0, 30)
+        expect("kvctl member remove" in loaded.cluster.logs(lost), loaded.cluster.logs(lost))
+        docker("rm", "--force", loaded.cluster.id(lost))
+
+    def replace():
+        loaded.cluster.kvctl("member", "remove", lost)
+        addresses = ["--peer-addr", f"{new}.peers:7380", "--client-addr", f"{new}:7379"]
+        loaded.cluster.kvctl("member", "add", new, *addresses, "--no-wait")
+        loaded.cluster.compose("--profile", "spare", "up", "--detach", "--no-deps", new)
+        promoted = lambda: loaded.cluster.kvctl("member", "promote", new, check=False).returncode == 0
+        wait_for(f"{new} is a voter", promoted, 40)
+        loaded.cluster.nodes.append(new)
+
+    loaded.fault(f"a member's volume is lost, and {new} replaces the member", OTHER_MS, lose, replace)
+    ids = {member["name"]: member["id"] for member in loaded.cluster.status()["members"]}
+    expect(ids[new] == 4 and lost not in ids, f"members {ids}")
+
+
+def test_roll(loaded):
+    """Upgrades the members one after another, the leader last."""
+    version = inspect(NEXT_IMAGE)["Config"]["Labels"]["org.opencontainers.image.version"]
+    before = {member["version"] for member in loaded.cluster.status()["members"]}
+    expect(version not in before, f"{NEXT_IMAGE} has the same version as the running members: {version}")
+
+    def roll():
+        for node in loaded.cluster.followers() + [loaded.cluster.leader()]:
+            loaded.cluster.compose("--profile", "spare", "up", "--detach", "--no-deps", node, image=NEXT_IMAGE)
+            loaded.cluster.wait_healthy()
+
+    loaded.fault(f"rolling upgrade to {version}", OTHER_MS, roll, hold=1)
+    after = {member["name"]: member["version"] for member in loaded.cluster.status()["members"]}
+    expect(set(after.values()) == {version}, f"versions after the rolling upgrade: {after}")
+    loaded.cluster.env["NEZHA_IMAGE"] = NEXT_IMAGE
+
+
+def test_stop_and_start(loaded):
+    """Stops and starts all members at once. Measures the time from the start, because no member serves clients before."""
+    loaded.cluster.compose("stop", *loaded.cluster.nodes)
+    codes = {node: inspect(loaded.cluster.id(node))["State"]["ExitCode"] for node in loaded.cluster.nodes}
+    expect(not any(codes.values()), f"exit codes after the stop: {codes}")
+    ids = [loaded.cluster.id(node) for node in loaded.cluster.nodes]
+    loaded.fault("all are stopped and started", OTHER_MS, lambda: docker("start", *ids))
+
+
+def test_back_up(loaded):
+    """Runs the continuous backup under load. docs/using/quickstart.md tests the restore."""
+    shutil.rmtree(loaded.backup, ignore_errors=True)
+    run("install", "-d", "-m", "0700", "-o", hardening.USER, loaded.backup)
+    loaded.cluster.compose("--profile", "backup", "up", "--detach", "backup")
+    wait_for("a snapshot in the backup", lambda: "saved a snapshot" in loaded.cluster.logs("backup"), 180)
+    hardening.check_container(loaded.cluster, "backup", "kvctl", "/backup", "bind")
+    verified = loaded.cluster.kvctl("backup", "verify", "/backup", via="backup").stdout.strip()
+    say(f"the container of the backup is hardened; {verified}")
+
+
+def test_the_containers_of_the_replacement_and_the_upgrade_are_hardened(loaded):
+    for node in loaded.cluster.nodes:
+        hardening.check_container(loaded.cluster, node)

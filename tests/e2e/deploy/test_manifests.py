@@ -1,23 +1,21 @@
-#!/usr/bin/env python3
 """Checks deploy/kubernetes without a cluster: Kustomize and Helm must print the same objects, and each setting must take effect.
 
-`--update` generates the alert rules for the Prometheus operator from deploy/monitoring/rules.yml. Neither tool can wrap a file
+With NEZHA_REWRITE=1, the test generates the alert rules for the Prometheus operator from deploy/monitoring/rules.yml. Neither tool can wrap a file
 outside of its directory in an object.
 """
 
 import json
-import pathlib
+import os
 import re
 import shutil
-import sys
-import tempfile
 import textwrap
 
-from engine import ROOT, Failed, require, run
+from clusters import ROOT
+from e2e.support import expect, run
 
 CHART = ROOT / "deploy/kubernetes"
 RULES = CHART / "prometheus-operator/nezha-rules.yaml"
-RULES_HEADER = """# Generated from deploy/monitoring/rules.yml by `tests/e2e/deploy/test_manifests.py --update`. Do not edit.
+RULES_HEADER = """# Generated from deploy/monitoring/rules.yml by tests/e2e/deploy/test_manifests.py. Do not edit.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata:
@@ -79,19 +77,20 @@ def same_objects(directories, *helm_options):
     job = plain.pop(("Job", JOB))
     del job["spec"]["ttlSecondsAfterFinished"]
     (name,) = (name for kind, name in chart if kind == "Job")
-    require(name.startswith(f"{JOB}-"), f"the name of the chart's Job has no suffix: {name}")
+    expect(name.startswith(f"{JOB}-"), f"the name of the chart's Job has no suffix: {name}")
     job["metadata"]["name"] = name
     plain["Job", name] = job
     for key in sorted({*plain, *chart}):
-        require(plain.get(key) == chart.get(key), f"{key} differs:\nKustomize: {plain.get(key)}\nHelm: {chart.get(key)}")
+        expect(plain.get(key) == chart.get(key), f"{key} differs:\nKustomize: {plain.get(key)}\nHelm: {chart.get(key)}")
     return plain
 
 
-def check_changed_settings(copy):
+def test_each_setting_takes_effect(scratch):
+    copy = scratch / "chart"
     shutil.copytree(CHART, copy)
     values = parse((CHART / "values.yaml").read_text())["Values", "values"]
     untested = set(values) - set(CHANGES) - {"apiVersion", "kind", "metadata", "prometheusOperator"}
-    require(not untested, f"settings without an entry in CHANGES: {untested}")
+    expect(not untested, f"settings without an entry in CHANGES: {untested}")
     (copy / "values.yaml").write_text(json.dumps(values | {name: change[0] for name, change in CHANGES.items()}))
     # Enables the replacement of imagePullSecrets, and the backup.
     kustomization = copy / "kustomization.yaml"
@@ -102,27 +101,19 @@ def check_changed_settings(copy):
             found = objects[kind]
             for step in path:
                 found = found[step]
-            require(found == value, f"{name} of the {kind} is {found}, expected {value}")
+            expect(found == value, f"{name} of the {kind} is {found}, expected {value}")
 
 
-def main():
-    if sys.argv[1:] == ["--update"]:
+def test_the_rules_of_the_operator_are_current():
+    if "NEZHA_REWRITE" in os.environ:
         RULES.write_text(generated_rules())
-        return
-    require(RULES.read_text() == generated_rules(), f"{RULES} is out of date: run {sys.argv[0]} --update")
+    assert RULES.read_text() == generated_rules(), "run this test with NEZHA_REWRITE=1"
+
+
+def test_kustomize_and_helm_print_the_same_objects():
     run(HELM, "lint", "--strict", CHART)
     objects = same_objects([CHART])
     for (kind, name), each in objects.items():
-        require(kind not in ("Namespace", "PersistentVolumeClaim"), f"uninstalling would delete the data with the {kind} {name}")
-        require("namespace" not in each["metadata"], f"the {kind} {name} has a fixed namespace")
+        expect(kind not in ("Namespace", "PersistentVolumeClaim"), f"uninstalling would delete the data with the {kind} {name}")
+        expect("namespace" not in each["metadata"], f"the {kind} {name} has a fixed namespace")
     same_objects([CHART, RULES.parent], "--set", "prometheusOperator=true")
-    with tempfile.TemporaryDirectory() as directory:
-        check_changed_settings(pathlib.Path(directory) / "chart")
-    print(f"Kustomize and Helm print the same {len(objects)} objects, also with {len(CHANGES)} changed settings")
-
-
-if __name__ == "__main__":
-    try:
-        main()
-    except Failed as error:
-        sys.exit(f"FAILED: {error}")

@@ -1,28 +1,26 @@
-#!/usr/bin/env -S python3 -B
 """Checks metrics, alert rules and dashboard with real clusters, and with Prometheus and promtool from Debian.
 
-Each scenario of scenarios.py has its own cluster, and its alert must fire for exactly the expected members. Another cluster is
+Each scenario of alert_scenarios.py has its own cluster, and its alert must fire for exactly the expected members. Another cluster is
 healthy and has a load: no alert may fire for it, and each query of the dashboard must return a value. Prometheus uses the rules
 of rules.yml with one change: each `for` lasts only a few seconds.
 """
 
-import argparse
 import concurrent.futures
 import contextlib
 import json
-import pathlib
 import re
 import subprocess
-import sys
-import tempfile
 import time
 import urllib.parse
 import urllib.request
 
-from scenarios import SCENARIOS, Cluster, clusters, servers
+import clusters
+from clusters import ROOT, wait_for
+from e2e.deploy.alert_scenarios import SCENARIOS, Cluster
+from e2e.support import equal, run
 
-HERE = pathlib.Path(__file__).resolve().parent
-RULES = (HERE / "rules.yml").read_text()
+MONITORING = ROOT / "deploy/monitoring"
+RULES = (MONITORING / "rules.yml").read_text()
 # Three scrapes, so that a short state or one failed scrape does not count.
 FOR_SECONDS = 12
 # Seconds until a wait fails. Only matters for a failing test.
@@ -36,23 +34,7 @@ def read(url):
 
 def wait(what, observe, expected):
     """Waits until `observe()` returns the expected value."""
-    deadline = time.monotonic() + PATIENCE
-    while True:
-        try:
-            observed = observe()
-        except OSError as error:
-            observed = error
-        if observed == expected:
-            return
-        if time.monotonic() > deadline:
-            raise clusters.Failed(f"{what}: expected {expected}, found {observed} after {PATIENCE} s")
-        time.sleep(0.5)
-
-
-def promtool(*words, text=None):
-    done = subprocess.run(["promtool", *words], input=text, text=True, capture_output=True)
-    if done.returncode != 0:
-        raise clusters.Failed(f"promtool {' '.join(map(str, words))}: {done.stdout}{done.stderr}")
+    wait_for(what, lambda: equal(observe(), expected, "result"), PATIENCE, 0.5)
 
 
 class Prometheus:
@@ -60,7 +42,7 @@ class Prometheus:
 
     def __init__(self, directory, port, endpoints):
         self.url = f"http://127.0.0.1:{port}"
-        config = re.sub(r"evaluation_interval: \w+", "evaluation_interval: 1s", (HERE / "prometheus.yml").read_text())
+        config = re.sub(r"evaluation_interval: \w+", "evaluation_interval: 1s", (MONITORING / "prometheus.yml").read_text())
         (directory / "prometheus.yml").write_text(re.sub(r"targets: .*", f"targets: {json.dumps(endpoints)}", config))
         (directory / "rules.yml").write_text(re.sub(r"(?m)^( +for:) \w+$", rf"\1 {FOR_SECONDS}s", RULES))
         options = [f"--config.file={directory}/prometheus.yml", f"--storage.tsdb.path={directory}/prometheus", "--log.level=error"]
@@ -102,18 +84,18 @@ def check_healthy(cluster, prometheus):
     settings.append(f"-pmaxexecutiontime={2 * FOR_SECONDS}")
     cluster.kvctl("bench", "ycsb", "--run", "--workload=a", "--threads=2", "--target=20", *settings)
     for endpoint in cluster.endpoints():
-        promtool("check", "metrics", text=read(f"http://{endpoint}/metrics"))
-    panels = json.loads((HERE / "dashboard.json").read_text())["panels"]
+        run("promtool", "check", "metrics", input=read(f"http://{endpoint}/metrics"))
+    panels = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
     queries = [target["expr"] for panel in panels for target in panel["targets"]]
     wait("queries of the dashboard without a result", lambda: [query for query in queries if not prometheus.query(query)], [])
     print(f"{len(queries)} queries of the dashboard return values", flush=True)
 
 
-def run(programs, directory, stack):
+def play_all(directory, stack):
     """Runs all scenarios in parallel. Returns the failures."""
     sizes = [3, *(scenario.node_count for scenario in SCENARIOS)]
     ports = iter(clusters.free_ports(2 * sum(sizes) + 1))
-    healthy, *faulty = everyone = [Cluster(programs, directory / str(n), ports, size) for n, size in enumerate(sizes)]
+    healthy, *faulty = everyone = [Cluster(directory / str(n), ports, size) for n, size in enumerate(sizes)]
     # With certificates, so that the rule about them has data. A busy machine must not make this cluster
     # unhealthy.
     healthy.options += ("--peer-auto-tls", "--election-timeout=5s")
@@ -144,18 +126,13 @@ def run(programs, directory, stack):
     return failures
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    for name, default in {"kvd": "release/kvd", "kvctl": "release/kvctl", "planted-kvd": "debug/kvd"}.items():
-        parser.add_argument(f"--{name}", default=servers.ROOT / "target" / default, help="default: %(default)s")
-    programs = parser.parse_args()
-    if unmatched := set(re.findall(r"alert: (\w+)", RULES)) ^ {scenario.alert for scenario in SCENARIOS}:
-        return f"each rule needs a scenario, and each scenario a rule: {', '.join(sorted(unmatched))}"
-    promtool("check", "rules", HERE / "rules.yml")
-    promtool("test", "rules", HERE / "rules_test.yml")
-    with tempfile.TemporaryDirectory(dir=servers.MEMORY) as directory, contextlib.ExitStack() as stack:
-        return "\n".join(run(programs, pathlib.Path(directory), stack)) or 0
+def test_the_rules_are_valid_and_each_has_a_scenario():
+    assert set(re.findall(r"alert: (\w+)", RULES)) == {scenario.alert for scenario in SCENARIOS}
+    run("promtool", "check", "rules", MONITORING / "rules.yml")
+    run("promtool", "test", "rules", ROOT / "tests/e2e/deploy/rules_test.yml")
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+def test_each_alert_fires_only_for_its_members(scratch):
+    with contextlib.ExitStack() as stack:
+        failures = play_all(scratch, stack)
+    assert not failures, "\n".join(failures)

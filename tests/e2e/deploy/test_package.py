@@ -1,28 +1,28 @@
-#!/usr/bin/env python3
-"""Tests the files that deploy/package/build.sh has written into a folder, on three fresh Debian machines with systemd.
+"""Tests the files that deploy/package/build.sh has written into NEZHA_PACKAGE_DIR, on three fresh Debian machines with systemd.
 
 The test runs all commands of docs/operating/production.md and upgrades.md. A comment in the first line of each block
 names its machines.
-Then Debian's unit of etcd runs kvd, as docs/operating/install.md describes.
-
-Usage: package_test.py FOLDER
+Then Debian's unit of etcd runs kvd, as docs/operating/install.md describes. The tests continue on the same machines.
 """
 
+import os
 import pathlib
 import re
-import sys
 import tempfile
-import time
 from concurrent.futures import ThreadPoolExecutor
 
-from docs_test import blocks
-from engine import ROOT, docker, out, require, run, until
+import pytest
+
+from clusters import ROOT, wait_for
+from e2e.deploy.docker import docker
+from e2e.docs.blocks import blocks
+from e2e.support import expect, on_failure, output, run
 
 MACHINES = ROOT / "tests/e2e/deploy/machines.sh"
 NAME = "nezha-package"
 HOSTS = ["n1", "n2", "n3"]
 # Time limit of each command and of each wait, in seconds.
-TIMEOUT = 300
+STEP_TIMEOUT = 300
 PAGE = [body for name in ("production", "upgrades") for _, body, _ in blocks((ROOT / f"docs/operating/{name}.md").read_text())]
 INSTALL, CERTIFICATES, CONFIGURE, USERS, BACKUP, RESTORE, RESTART = PAGE
 REPLACE_ETCD, RESTORE_ETCD = (body for _, body, _ in blocks((ROOT / "docs/operating/install.md").read_text()))
@@ -39,7 +39,7 @@ WIPE = "systemctl stop nezha nezha-backup; find /var/lib/nezha -mindepth 1 -dele
 
 
 def shell(host, script):
-    return docker("exec", f"{NAME}-{host}", "bash", "-euo", "pipefail", "-c", script, timeout=TIMEOUT)
+    return docker("exec", f"{NAME}-{host}", "bash", "-euo", "pipefail", "-c", script, timeout=STEP_TIMEOUT)
 
 
 def everywhere(script):
@@ -65,29 +65,29 @@ def show(host, name, unit="nezha"):
     return shell(host, f"systemctl show --value --property={name} {unit}")
 
 
-def wait_for(host, name, text, unit="nezha"):
-    until(f"{name} of {unit} on {host} has {text!r}", TIMEOUT, lambda: text in show(host, name, unit))
+def wait_property(host, name, text, unit="nezha"):
+    wait_for(f"{name} of {unit} on {host} has {text!r}", lambda: text in show(host, name, unit), STEP_TIMEOUT)
 
 
-def expect(text, output):
-    require(text in output, f"expected {text!r} in:\n{output[:2000]}")
+def expect_in(text, printed):
+    expect(text in printed, f"expected {text!r} in:\n{printed[:2000]}")
 
 
 def expect_data():
-    until("the cluster is healthy", TIMEOUT, lambda: admin("kvctl status"))
-    expect("hello", admin("kvctl get app/greeting"))
+    wait_for("the cluster is healthy", lambda: admin("kvctl status"), STEP_TIMEOUT)
+    expect_in("hello", admin("kvctl get app/greeting"))
 
 
 def check_files(folder, package, work):
     """Package, archive and image have the same programs and licences. Returns a package with a higher version."""
     [archive], [image] = folder.glob("*-linux-*.tar.gz"), folder.glob("*-image-*.tar.gz")
-    checked = out("sha256sum", "--check", "SHA256SUMS", cwd=folder)
+    checked = output("sha256sum", "--check", "SHA256SUMS", cwd=folder)
     for file in (package, archive, image):
-        expect(f"{file.name}: OK", checked)
+        expect_in(f"{file.name}: OK", checked)
     run("dpkg-deb", "--raw-extract", package, work / "package")
     run("tar", "--extract", "--strip-components=1", "--file", archive, cwd=work)
     tag, etcd_tag = sorted(line.split()[-1] for line in docker("load", "--quiet", "--input", image).splitlines())
-    expect("etcd Version", docker("run", "--rm", etcd_tag, "etcd", "--version"))
+    expect_in("etcd Version", docker("run", "--rm", etcd_tag, "etcd", "--version"))
     container = docker("create", tag)
     try:
         docker("cp", f"{container}:/usr", work / "image")
@@ -97,42 +97,57 @@ def check_files(folder, package, work):
     for file in ("local/bin/kvd", "local/bin/kvctl", licenses):
         for prefix in (work, work / "package/usr"):
             run("cmp", work / "image" / file, prefix / file.removeprefix("local/"))
-    require(".debug_info" not in out("readelf", "--sections", work / "bin/kvd"), "kvd is not stripped")
+    expect(".debug_info" not in output("readelf", "--sections", work / "bin/kvd"), "kvd is not stripped")
     for text in ("\nopenraft ", "rocksdb/LICENSE.leveldb", "aws-lc/LICENSE", "zstd/LICENSE", "c_src/mimalloc/"):
-        expect(text, (work / licenses).read_text(encoding="utf-8"))
+        expect_in(text, (work / licenses).read_text(encoding="utf-8"))
     run("sed", "-i", "/^Version:/s/$/+next/", work / "package/DEBIAN/control")
     run("dpkg-deb", "-Znone", "--build", work / "package", work / "next.deb")
     return work / "next.deb"
 
 
-def installation():
+@pytest.fixture(scope="module", autouse=True)
+def machines(request):
+    def print_journals():
+        for host in HOSTS:
+            print(docker("exec", f"{NAME}-{host}", "journalctl", "-unezha*", "-uetcd", "--lines=30", check=False))
+
+    folder = ROOT / os.environ.get("NEZHA_PACKAGE_DIR", "target/test/package")
+    [package] = folder.glob("*.deb")
+    request.addfinalizer(lambda: run(MACHINES, "down", NAME))
+    with on_failure(request, print_journals):
+        with tempfile.TemporaryDirectory() as work:
+            run(MACHINES, "up", NAME, package, check_files(folder, package, pathlib.Path(work)), timeout=4 * STEP_TIMEOUT)
+        yield
+
+
+def test_installation():
     in_parallel(INSTALL)
-    expect("inactive", show("n1", "ActiveState"))
-    expect("disabled", show("n1", "UnitFileState"))
-    expect(r"log\-segment\-bytes", shell("n1", "zcat /usr/share/man/man1/kvd.1.gz"))
-    expect("retention", shell("n1", "zcat /usr/share/man/man1/kvctl-backup-run.1.gz"))
+    expect_in("inactive", show("n1", "ActiveState"))
+    expect_in("disabled", show("n1", "UnitFileState"))
+    expect_in(r"log\-segment\-bytes", shell("n1", "zcat /usr/share/man/man1/kvd.1.gz"))
+    expect_in("retention", shell("n1", "zcat /usr/share/man/man1/kvctl-backup-run.1.gz"))
     complete = "COMP_WORDS=(kvctl ba) COMP_CWORD=1; _kvctl kvctl ba kvctl; echo $COMPREPLY"
-    expect("backup", shell("n1", f". /usr/share/bash-completion/completions/kvctl; {complete}"))
+    expect_in("backup", shell("n1", f". /usr/share/bash-completion/completions/kvctl; {complete}"))
     shell("n1", "cd /usr/share; ls zsh/*/_{kvd,kvctl} fish/*/{kvd,kvctl}.fish nezha/{monitoring/rules.yml,proto/nezha/v1}")
     units = "/lib/systemd/system/nezha*.service"
     warnings = shell("n1", f"systemd-analyze verify --man=no {units} 2>&1")
-    require(not warnings, warnings)
+    expect(not warnings, warnings)
     shell("n1", f"systemd-analyze security --offline=yes --threshold=20 {units}")
 
 
-def single_member_with_etcd():
+def test_single_member_with_etcd():
     shell("n3", "apt-get install -y --no-download etcd-server etcd-client; systemctl start etcd nezha")
-    wait_for("n3", "StatusText", "serving as the leader")
+    wait_property("n3", "StatusText", "serving as the leader")
     shell("n3", "etcdctl --command-timeout=1m put store etcd; kvctl put store nezha")
-    expect("etcd\nnezha", shell("n3", "etcdctl --command-timeout=1m get store; kvctl get store"))
+    expect_in("etcd\nnezha", shell("n3", "etcdctl --command-timeout=1m get store; kvctl get store"))
     # In a container, systemd silently omits the parts of a sandbox that it cannot set up.
     process = f"/proc/{show('n3', 'MainPID')}"
-    expect("nezha", shell("n3", f"stat --format=%U {process}"))
-    expect(" / ro,", shell("n3", f"cat {process}/mountinfo"))
+    expect_in("nezha", shell("n3", f"stat --format=%U {process}"))
+    expect_in(" / ro,", shell("n3", f"cat {process}/mountinfo"))
     shell("n3", WIPE)
 
 
-def three_members():
+def test_three_members():
     # The commands do not repeat their writes, so an overloaded machine must not cause an election.
     everywhere("echo KVD_ELECTION_TIMEOUT=3s >>/etc/nezha/kvd.env")
     for block in (CERTIFICATES, CONFIGURE, USERS):
@@ -141,10 +156,10 @@ def three_members():
     shell("n1", f"cp certs/ca.pem .; {CERTIFICATES} cmp ca.pem /etc/nezha/tls/ca.pem; rm certs/ca-key.pem")
     everywhere("""echo 'initial-cluster-state = "existing"' >>/etc/nezha/kvd.toml""")
     expect_data()
-    expect("code 14", admin("kvctl --cert certs/users/app.pem --key certs/users/app-key.pem put other 1 || echo code $?"))
+    expect_in("code 14", admin("kvctl --cert certs/users/app.pem --key certs/users/app-key.pem put other 1 || echo code $?"))
 
 
-def backup_and_restore():
+def test_backup_and_restore():
     follow(BACKUP)
     shell("n1", "kvd check-backup /var/backups/nezha")
     everywhere(WIPE)
@@ -156,28 +171,28 @@ def backup_and_restore():
     shell("n1", "until journalctl -u nezha-backup | grep -c 'starting a new chain' | grep -qvx 1; do sleep 1; done")
 
 
-def upgrade():
+def test_upgrade():
     before = [show(host, "MainPID") for host in HOSTS]
-    for output in in_parallel("dpkg --install next.deb"):
-        expect("systemctl try-restart", output)
-    require(before == [show(host, "MainPID") for host in HOSTS], "the package has restarted a member")
+    for printed in in_parallel("dpkg --install next.deb"):
+        expect_in("systemctl try-restart", printed)
+    expect(before == [show(host, "MainPID") for host in HOSTS], "the package has restarted a member")
     follow(RESTART)
-    require(all(old != show(host, "MainPID") for old, host in zip(before, HOSTS)), "a member was not restarted")
+    expect(all(old != show(host, "MainPID") for old, host in zip(before, HOSTS)), "a member was not restarted")
     expect_data()
-    expect("running", show("n1", "SubState", "nezha-backup"))
+    expect_in("running", show("n1", "SubState", "nezha-backup"))
 
 
-def failures():
+def test_failures():
     shell("n2", "systemctl kill --signal=KILL nezha")
-    expect("failed", shell("n3", "echo KVD_NAME=n2 >/etc/nezha/kvd.env; systemctl restart nezha || echo failed"))
-    expect("13", show("n3", "ExecMainStatus"))
-    expect("failed", show("n3", "ActiveState"))
+    expect_in("failed", shell("n3", "echo KVD_NAME=n2 >/etc/nezha/kvd.env; systemctl restart nezha || echo failed"))
+    expect_in("13", show("n3", "ExecMainStatus"))
+    expect_in("failed", show("n3", "ActiveState"))
     shell("n3", "rm /etc/nezha/kvd.env; systemctl start nezha")
-    wait_for("n2", "NRestarts", "1")
+    wait_property("n2", "NRestarts", "1")
     expect_data()
 
 
-def removal():
+def test_removal():
     in_parallel("cp /etc/nezha/kvd.toml .; dpkg --remove nezha; cmp kvd.toml /etc/nezha/kvd.toml")
     everywhere("! grep -sxE 'kvd|kvctl' /proc/*/comm")
     in_parallel("dpkg --purge nezha; test ! -e /etc/nezha/kvd.toml; ! ls /etc/systemd/system/*/nezha*")
@@ -186,21 +201,21 @@ def removal():
     everywhere("cp kvd.toml /etc/nezha/")
     # The first member has no majority.
     shell("n1", "systemctl start nezha; kvctl backup verify /var/backups/nezha")
-    wait_for("n1", "StatusText", "no leader")
+    wait_property("n1", "StatusText", "no leader")
     everywhere("systemctl start nezha")
     expect_data()
 
 
 def etcdctl(host, words):
     """Repeats a command until it succeeds, and returns its output."""
-    return until(f"etcdctl {words} on {host}", TIMEOUT, lambda: shell(host, f"etcdctl {words} 2>&1"))
+    return wait_for(f"etcdctl {words} on {host}", lambda: shell(host, f"etcdctl {words} 2>&1"), STEP_TIMEOUT)
 
 
-def unit_of_etcd():
+def test_unit_of_etcd():
     install = "apt-get install -y --no-download --reinstall etcd-server etcd-client"
     in_parallel(f"systemctl stop nezha; {install}; systemctl start etcd; systemctl stop etcd; {REPLACE_ETCD}")
-    expect("failed", shell("n3", "systemctl start etcd || echo failed"))
-    until("kvd refuses the data of etcd", TIMEOUT, lambda: "migration.md" in shell("n3", "journalctl --unit=etcd"))
+    expect_in("failed", shell("n3", "systemctl start etcd || echo failed"))
+    wait_for("kvd refuses the data of etcd", lambda: "migration.md" in shell("n3", "journalctl --unit=etcd"), STEP_TIMEOUT)
     everywhere("mv /var/lib/etcd/default /var/lib/etcd/old")
     # Debian's file of defaults has only comments, and starts one member.
     shell("n3", "systemctl start etcd")
@@ -211,37 +226,15 @@ def unit_of_etcd():
     etcdctl("n1", "put store nezha")
     shell("n1", f"{install}; systemctl restart etcd")
     shell("n2", "systemctl kill --signal=KILL etcd")
-    wait_for("n2", "NRestarts", "1", "etcd")
-    expect("try-restart etcd", shell("n3", "dpkg --install next.deb"))
+    wait_property("n2", "NRestarts", "1", "etcd")
+    expect_in("try-restart etcd", shell("n3", "dpkg --install next.deb"))
     for host in HOSTS:
         # etcd reports no status to systemd.
-        wait_for(host, "StatusText", "serving", "etcd")
-        expect("nezha", etcdctl(host, "--endpoints=unix:///var/lib/etcd/socket get store"))
-        expect(f"{host}:2379 is healthy", etcdctl("n1", "endpoint health --cluster"))
+        wait_property(host, "StatusText", "serving", "etcd")
+        expect_in("nezha", etcdctl(host, "--endpoints=unix:///var/lib/etcd/socket get store"))
+        expect_in(f"{host}:2379 is healthy", etcdctl("n1", "endpoint health --cluster"))
 
-    expect("is a link to kvd", shell("n3", "! dpkg --remove nezha 2>&1"))
+    expect_in("is a link to kvd", shell("n3", "! dpkg --remove nezha 2>&1"))
     shell("n3", f"systemctl stop etcd; {RESTORE_ETCD}")
     shell("n3", "echo ETCD_DATA_DIR=/var/lib/etcd/old >/etc/default/etcd; systemctl start etcd")
-    expect("store\netcd", etcdctl("n3", "get store"))
-
-
-def main(folder):
-    [package] = folder.glob("*.deb")
-    try:
-        with tempfile.TemporaryDirectory() as work:
-            run(MACHINES, "up", NAME, package, check_files(folder, package, pathlib.Path(work)), timeout=4 * TIMEOUT)
-        steps = [installation, single_member_with_etcd, three_members, backup_and_restore, upgrade, failures, removal]
-        for step in (*steps, unit_of_etcd):
-            began = time.monotonic()
-            step()
-            print(f"{step.__name__}: passed in {time.monotonic() - began:.0f} s", flush=True)
-    except Exception:
-        for host in HOSTS:
-            print(docker("exec", f"{NAME}-{host}", "journalctl", "-unezha*", "-uetcd", "--lines=30", check=False), flush=True)
-        raise
-    finally:
-        run(MACHINES, "down", NAME)
-
-
-if __name__ == "__main__":
-    sys.exit(main(pathlib.Path(sys.argv[1]).resolve()) if len(sys.argv) == 2 else __doc__)
+    expect_in("store\netcd", etcdctl("n3", "get store"))

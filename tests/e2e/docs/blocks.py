@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Runs all commands in the documentation about running a cluster, in the order of the text.
 
 The test runs all `sh` blocks of a file in one shell, and stops at the first command that fails. The output of a block must
@@ -7,20 +6,17 @@ blocks of the file are done. The next block starts when the cluster is ready. A 
 that runs all later blocks.
 
 The clusters of this test have their own data, ports, volumes and image: it never touches those of `make run` and `make up`.
-
-Usage: docs_test.py GROUP. See GROUPS.
 """
 
 import os
 import re
-import shutil
 import signal
 import subprocess
-import sys
 import threading
 import time
 
-from engine import COMPOSE, EVERYTHING, ROOT, Failed, require, run
+from clusters import ROOT, Failed
+from e2e.support import PYTHON, expect
 
 # The files, or their sections, by what their commands need. Each one has its own shell.
 GROUPS = {
@@ -51,7 +47,7 @@ ISOLATED = {
     "docs/operating/security.md": [ROOT / "tests/isolate.sh"],
     "docs/using/postgresql.md": [ROOT / "tests/e2e/postgresql/isolate.sh"],
     "docs/using/control-plane.md": [],
-    "docs/operating/kubernetes.md": [ROOT / "tests/e2e/kubernetes/node/__main__.py", "--"],
+    "docs/operating/kubernetes.md": [PYTHON, "-m", "e2e.kubernetes.node"],
 }
 # `make build` keeps the existing programs. If a command fails, the shell prints the end of the logs.
 ISOLATED_PREAMBLE = """make() { command make --old-file=build "$@"; }
@@ -98,7 +94,7 @@ def blocks(text):
     found = []
     for kind, body in BLOCK.findall(text):
         if kind == "text":
-            require(found, "a block of output precedes the first command")
+            expect(found, "a block of output precedes the first command")
             found[-1][2].extend(body.splitlines())
         elif kind in ("sh", "sh background", "sh shell"):
             found.append((kind, body, []))
@@ -107,11 +103,11 @@ def blocks(text):
     return found
 
 
-def expect(output, lines, command):
+def expect_lines(printed, lines, command):
     at = 0
     for line in lines:
-        found = output.find(line, at)
-        require(found >= 0, f"{command}\nexpected {line!r} in the output:\n{output}")
+        found = printed.find(line, at)
+        expect(found >= 0, f"{command}\nexpected {line!r} in the output:\n{printed}")
         at = found + len(line)
 
 
@@ -121,9 +117,9 @@ class Background:
     def __init__(self, command):
         self.log = ROOT / "target/cluster-test/background.log"
         self.log.parent.mkdir(parents=True, exist_ok=True)
-        with open(self.log, "w") as output:
+        with open(self.log, "w") as log:
             self.process = subprocess.Popen(
-                [*BASH, "-c", command], cwd=ROOT, env=ENV, stdout=output, stderr=output, start_new_session=True
+                [*BASH, "-c", command], cwd=ROOT, env=ENV, stdout=log, stderr=log, start_new_session=True
             )
         end = time.monotonic() + PATIENCE
         while SERVES not in self.log.read_text():
@@ -152,7 +148,7 @@ def original_text(part):
         return (ROOT / file).read_text()
     sections, tested = sections_of(file), [*GROUPS.values(), CONTINUED.values(), ROUND_TRIP]
     for name, body in sections.items():
-        require(not blocks(body) or any(name in parts for parts in tested), f"no group runs the commands of {name}")
+        expect(not blocks(body) or any(name in parts for parts in tested), f"no group runs the commands of {name}")
     return sections[part]
 
 
@@ -197,17 +193,17 @@ def run_blocks(file, steps, isolation):
             # Without /dev/null, a command could read the following commands from stdin.
             shell.stdin.write(f"{{\n{body}}} </dev/null\necho '{mark}'\n")
             shell.stdin.flush()
-            output = ""
+            printed = ""
             for line in shell.stdout:
                 # The mark may follow other output on the same line, because kvctl prints values without a
                 # line break.
-                output += line.replace(mark, "")
+                printed += line.replace(mark, "")
                 if mark in line:
                     break
             else:
-                raise Failed(f"{file}: exit code {shell.wait()} of\n{body}{output}")
-            expect(output, expected, f"{file}: {body}")
-            for line in re.findall(r"(?m)^downtime .*", output):
+                raise Failed(f"{file}: exit code {shell.wait()} of\n{body}{printed}")
+            expect_lines(printed, expected, f"{file}: {body}")
+            for line in re.findall(r"(?m)^downtime .*", printed):
                 print(line, flush=True)
             commands += len([line for line in body.splitlines() if line.strip()])
     finally:
@@ -217,37 +213,3 @@ def run_blocks(file, steps, isolation):
         if background:
             background.end()
     return commands
-
-
-def clean_up(group):
-    if group == "local":
-        shutil.rmtree(ROOT / DATA_DIR, ignore_errors=True)
-    elif group == "containers":
-        run(COMPOSE, *EVERYTHING, "down", "--volumes", "--remove-orphans", "--timeout", "5", env=ENV, check=False)
-        shutil.rmtree(BACKUP, ignore_errors=True)
-
-
-def main():
-    if len(sys.argv) != 2 or sys.argv[1] not in GROUPS:
-        return f"usage: docs_test.py {'|'.join(GROUPS)}"
-    group, failed = sys.argv[1], False
-    for file in GROUPS[group]:
-        clean_up(group)
-        began = time.monotonic()
-        try:
-            # docs/operating/failures.md needs a running cluster. The other files start their own.
-            if file == "docs/operating/failures.md":
-                run("make", "up", cwd=ROOT, env=ENV, timeout=300)
-            commands = run_blocks(file, blocks(text_of(file)), ISOLATED.get(file))
-            require(commands > 5, f"{file}: found only {commands} lines of commands")
-            print(f"{file}: ran {commands} lines of commands in {time.monotonic() - began:.0f} s", flush=True)
-        except Failed as error:
-            failed = True
-            print(f"FAILED: {error}", file=sys.stderr, flush=True)
-        finally:
-            clean_up(group)
-    return int(failed)
-
-
-if __name__ == "__main__":
-    sys.exit(main())

@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Moves a cluster from etcd to Nezha and back with the commands of docs/migration.md, while its clients run.
 
 clients: etcd's Go client with users, leases, locks, writers and a watcher; see tests/e2e/etcd/go/round_trip/main.go.
@@ -7,19 +6,14 @@ patroni: three PostgreSQL servers. One session inserts rows during both moves, a
 Each case ends with a deliberate mistake, which its checks must find.
 """
 
-import argparse
-import pathlib
-import sys
+import pytest
 
-sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
-sys.path.append(str(pathlib.Path(__file__).resolve().parents[3] / "deploy/test"))
-
-import docs_test
-import go_client
-from servers import ROOT, find_etcd
+from clusters import ROOT
+from e2e.docs.blocks import ROUND_TRIP, blocks, original_text, run_blocks, sections_of
+from e2e.support import build_go, find_etcd
 
 PAGE = "docs/migration.md"
-SETUP, TO_NEZHA, TO_ETCD, PATRONI = (docs_test.blocks(docs_test.original_text(part)) for part in docs_test.ROUND_TRIP)
+SETUP, TO_NEZHA, TO_ETCD, PATRONI = (blocks(original_text(part)) for part in ROUND_TRIP)
 
 
 def block(commands, *expected):
@@ -36,6 +30,7 @@ def clients():
     def check(step, failed=""):
         return block(f'echo {step} >&"${{clients[1]}}"; read -ru "${{clients[0]}}"; echo "$REPLY"', f"failed checks: [{failed}]")
 
+    program = build_go(ROOT / "tests/e2e/etcd/go/round_trip/main.go", "round_trip")
     yield from SETUP
     yield block(f"""
         export ETCDCTL_{{DIAL,COMMAND}}_TIMEOUT=30s
@@ -47,7 +42,7 @@ def clients():
         etcdctl role grant-permission app readwrite /app/ --prefix
         etcdctl auth enable
         export ETCDCTL_USER=root:root-password
-        coproc clients {{ '{go_client.build("round_trip")}' 127.0.0.{{1,2,3}}:2379 2> >(tee clients.log >&2); }}""")
+        coproc clients {{ '{program}' 127.0.0.{{1,2,3}}:2379 2> >(tee clients.log >&2); }}""")
     yield check("without a move")
     for name, steps in moves():
         yield from steps
@@ -71,8 +66,8 @@ def patroni():
     yield block("""
         KVCTL_ENDPOINTS=127.0.0.1:2379,127.0.0.2:2379,127.0.0.3:2379
         get() { etcdctl get --print-value-only "$1" | grep .; }""")
-    start = docs_test.sections_of("docs/using/postgresql.md")["docs/using/postgresql.md#start-patroni"]
-    yield from docs_test.blocks(start.replace("kvctl get", "get"))
+    start = sections_of("docs/using/postgresql.md")["docs/using/postgresql.md#start-patroni"]
+    yield from blocks(start.replace("kvctl get", "get"))
     yield block(r"""
         sql() { psql postgresql://postgres@127.0.0.1:5441/postgres -At -v ON_ERROR_STOP=1 "$@"; }
         sql -c 'CREATE TABLE beats (at timestamptz)'
@@ -95,22 +90,8 @@ def patroni():
     yield block('kill -9 "${members[@]}"; retry test -e disconnected')
 
 
-CASES = {"clients": (clients, "tests/isolate.sh"), "patroni": (patroni, "tests/e2e/postgresql/isolate.sh")}
-
-
-def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("case", choices=CASES)
-    name = parser.parse_args().case
-    steps, isolation = CASES[name]
+@pytest.mark.parametrize("steps, isolation", [(clients, "tests"), (patroni, "tests/e2e/postgresql")], ids=["clients", "patroni"])
+def test_moves(steps, isolation):
     # The isolated shell cannot download it.
     find_etcd()
-    try:
-        docs_test.run_blocks(PAGE, list(steps()), [ROOT / isolation])
-    except docs_test.Failed as error:
-        sys.exit(f"FAILED: {error}")
-    print(f"round trip with {name}: passed")
-
-
-if __name__ == "__main__":
-    main()
+    run_blocks(PAGE, list(steps()), [ROOT / isolation / "isolate.sh"])

@@ -4,9 +4,9 @@ import json
 import random
 import re
 
-from calls import ALL, RESULTS, SORT_ORDERS, SORT_TARGETS, TARGETS, create, delete, get, grant, put, time_to_live, txn, when
-from differences import Comparison
-from servers import PAST, call_all
+from e2e.etcd.calls import ALL, RESULTS, SORT_ORDERS, SORT_TARGETS, TARGETS, create, delete, get, grant, put, time_to_live, txn, when
+from e2e.etcd.differences import Comparison
+from e2e.servers import PAST, call_all
 
 KEYS = "abcde"
 VALUES = ("", "1", "2", "3")

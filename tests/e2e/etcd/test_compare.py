@@ -1,28 +1,28 @@
-#!/usr/bin/env python3
 """Compares Nezha with etcd: the same calls of the etcd API must have the same responses.
 
 Starts one node of each. Sends fixed calls, which use every field of every request, and then random calls. If the responses to
-random calls differ, the script searches for the shortest sequence of calls that shows the difference, and prints it.
+random calls differ, the test searches for the shortest sequence of calls that shows the difference, and prints it.
 Finally, random watches must deliver the same events during further random calls.
 differences.py lists the differences that are allowed.
 """
 
-import argparse
 import json
-import pathlib
-import random
-import sys
 import time
 
-from calls import CRASHES, FIXED, never_set
-from differences import Comparison, table
-from sequences import Generator, replay, shortest
-from servers import ROOT, Etcd, Nezha, call_all, clusters, find_etcd, start
-from watches import compare_watches
+import pytest
+
+from clusters import ROOT, Failed
+from e2e.etcd.calls import CRASHES, FIXED, KEYS, never_set
+from e2e.etcd.differences import Comparison, table
+from e2e.etcd.sequences import Generator, replay, shortest
+from e2e.etcd.watches import compare_watches
+from e2e.servers import Etcd, call_all
+from e2e.support import IS_COMPLETE, SEED
 
 # Further differences are usually consequences of the first ones.
 PRINTED = 5
-# Number of --calls for each round of random watches.
+RANDOM_CALLS = 30_000 if IS_COMPLETE else 1500
+# Number of random calls for each round of random watches.
 CALLS_PER_ROUND = 200
 
 
@@ -67,12 +67,12 @@ def run_fixed(servers, against_itself):
     for name, call in FIXED:
         try:
             step(name, *call)
-        except clusters.Failed as failure:
+        except Failed as failure:
             # Further steps would also wait for messages that do not arrive.
             return [f"{name}: {failure}", *problems]
     if not against_itself:
         if table() not in (ROOT / "docs/using/etcd.md").read_text():
-            problems.append("docs/using/etcd.md does not contain the table of differences; --table prints it")
+            problems.append(f"docs/using/etcd.md does not contain this table of differences:\n{table()}")
         for name, call in CRASHES:
             check(name, *call, [None, servers[1].call(*call)])
         problems += [f"no call shows this difference: {what}" for what in comparison.unused()]
@@ -90,57 +90,38 @@ def run_sequence(servers, calls, against_itself):
     return calls, describe(*calls[-1], responses, fields)
 
 
-def parse():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    add = parser.add_argument
-    add("--kvd", default=ROOT / "target/release/kvd", type=pathlib.Path, help="kvd binary (%(default)s)")
-    add("--etcd", help="etcd binary (default: from Debian 13)")
-    add("--against-itself", action="store_true", help="compare etcd with a second etcd, to test this script")
-    add("--seed", type=int, default=random.randrange(1 << 32), help="seed of the random calls (default: random)")
-    add("--calls", type=int, default=2000, help="number of random calls (%(default)s)")
-    add("--replay", type=argparse.FileType(), metavar="FILE", help="send only the calls in FILE: [PATH, BODY] in each line")
-    add("--table", action="store_true", help="print the allowed differences as a Markdown table, and exit")
-    options = parser.parse_args()
-    if not (options.table or options.against_itself or options.kvd.exists()):
-        parser.error(f"{options.kvd} not found; build it with: make build")
-    return options
+def test_fixed_and_random_calls(start, tested):
+    servers, against_itself = [start(Etcd), start(tested)], tested is Etcd
+    problems = run_fixed(servers, against_itself)
+    assert not problems, "\n".join([f"{len(problems)} problems", *problems[:PRINTED]])
+    generator = Generator(SEED)
+    if found := run_sequence(servers, [generator.draw() for _ in range(RANDOM_CALLS)], against_itself):
+        calls, difference = found
+        pytest.fail("\n".join([difference, "Calls that show it:", *map(json.dumps, calls)]))
+    print(compare_watches(servers, generator, RANDOM_CALLS // CALLS_PER_ROUND))
 
 
-def run(options):
-    """Runs the comparison. Returns whether it found a problem."""
-    etcd = (Etcd, options.etcd or find_etcd())
-    second = etcd if options.against_itself else (Nezha, options.kvd.resolve())
-    problems = []
-    with start(etcd, second) as servers:
-        if options.replay:
-            calls = [json.loads(line) for line in options.replay]
-        else:
-            problems = run_fixed(servers, options.against_itself)
-            print(f"{len(FIXED)} fixed calls: {len(problems)} problems", *problems[:PRINTED], sep="\n", flush=True)
-            generator = Generator(options.seed)
-            calls = [generator.draw() for _ in range(options.calls)]
-        found = run_sequence(servers, calls, options.against_itself)
-        print(f"{len(calls)} {'calls' if options.replay else f'random calls, --seed {options.seed}'}: ", end="")
-        if found:
-            calls, difference = found
-            print(f"{difference}\nCalls that show it, for --replay:", *map(json.dumps, calls), sep="\n")
-        else:
-            print("no difference", flush=True)
-        if not (found or options.replay):
-            print(compare_watches(servers, generator, max(1, options.calls // CALLS_PER_ROUND)))
-    return bool(problems or found)
+class Forgetful(Etcd):
+    """An etcd that does not return deleted keys, and whose watches have no previous values."""
+
+    def send(self, path, body):
+        if path == "kv/deleterange":
+            body = {name: value for name, value in body.items() if name != "prev_kv"}
+        super().send(path, body)
+
+    def open(self, path, requests):
+        super().open(path, [{"create_request": request["create_request"] | {"prev_kv": False}} for request in requests])
 
 
-def main():
-    options = parse()
-    if options.table:
-        print(table())
-        return
-    try:
-        sys.exit(run(options))
-    except clusters.Failed as failure:
-        sys.exit(f"failed: {failure}")
+def test_the_comparison_finds_planted_differences(start):
+    pair, drawn = [start(Etcd), start(Forgetful)], Generator(seed=1)
+    found, _ = run_sequence(pair, [drawn.draw() for _ in range(500)], against_itself=True)
+    with pytest.raises(Failed, match="differs\n  etcd .*prev_kv"):
+        compare_watches(pair, drawn, rounds=1)
+    assert [path for path, _ in found] == ["kv/put", "kv/deleterange"]
+    assert found[-1][1]["prev_kv"]
 
 
-if __name__ == "__main__":
-    main()
+def test_fields_that_no_call_sets_are_found():
+    missing = never_set(KEYS)
+    assert "Compare.version" in missing and "PutRequest.key" not in missing

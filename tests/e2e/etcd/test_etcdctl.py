@@ -1,18 +1,12 @@
-#!/usr/bin/env python3
 """Runs etcdctl against Nezha and against etcd: the output and the exit codes must be equal.
 
 Uses the version on the search path, which is 3.4 in Debian 12, and the version of the etcd that runs. Ids, addresses, sizes and
 versions are replaced first, because they belong to one cluster.
 """
 
-import argparse
-import os
 import re
-import shutil
-import subprocess
-import sys
 
-from servers import ROOT, Etcd, Nezha, find_etcd, start
+from e2e.support import TIMEOUT, etcd_tool, run
 
 # Arguments and standard input of each command. {lease} is the id that the last `lease grant` has printed.
 COMMANDS = [
@@ -75,49 +69,29 @@ class Client:
         """Returns exit code and comparable output of a command."""
         words = [argument.replace("{lease}", self.lease) for argument in arguments]
         command = [self.program, f"--endpoints={self.endpoint}", "--command-timeout=5s", *words]
-        done = subprocess.run(
-            command, input=text, capture_output=True, text=True, timeout=60, env=os.environ | {"ETCDCTL_API": "3"}
-        )
+        done = run(*command, input=text, check=False, timeout=TIMEOUT, variables={"ETCDCTL_API": "3"})
         # Lines of JSON on standard error are the log of the client.
         errors = [line for line in done.stderr.splitlines() if not line.startswith("{")]
-        output = done.stdout + "\n".join(errors)
-        if granted := re.search(r"lease (\w+) granted", output):
+        printed = done.stdout + "\n".join(errors)
+        if granted := re.search(r"lease (\w+) granted", printed):
             self.lease = granted[1]
         if self.lease:
-            output = output.replace(self.lease, "LEASE")
+            printed = printed.replace(self.lease, "LEASE")
         for pattern, replacement in CHANGING:
-            output = re.sub(pattern, replacement, output)
+            printed = re.sub(pattern, replacement, printed)
         if arguments[0] in ("member", "endpoint"):
             # Ids, versions, sizes, terms and hashes, and the widths of their columns.
-            output = re.sub(r"-+", "-", re.sub(r"\b[0-9a-f.]*\d[0-9a-f.]*( [kM]?B)?\b", "NUMBER", output))
-            output = re.sub(r" +", " ", output)
-        return done.returncode, output
+            printed = re.sub(r"-+", "-", re.sub(r"\b[0-9a-f.]*\d[0-9a-f.]*( [kM]?B)?\b", "NUMBER", printed))
+            printed = re.sub(r" +", " ", printed)
+        return done.returncode, printed
 
 
-def compare(program, servers):
-    """Runs all commands with one etcdctl on etcd and on Nezha. Returns the number of differences."""
-    clients = [Client(program, server) for server in servers]
-    failed = 0
-    for arguments, text in COMMANDS:
-        expected, found = [client.run(arguments, text) for client in clients]
-        if expected != found:
-            failed += 1
-            print(f"etcdctl {' '.join(arguments)} differs\n  etcd   {expected}\n  Nezha  {found}")
-    print(f"{len(COMMANDS)} commands of {program}: {failed or 'no'} differences", flush=True)
-    return failed
-
-
-def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--kvd", default=ROOT / "target/release/kvd", help="program of Nezha [default: %(default)s]")
-    options = parser.parse_args()
-    etcd = find_etcd()
-    programs = shutil.which("etcdctl"), etcd.with_name("etcdctl")
-    if not programs[0]:
-        parser.error("etcdctl not found; install it with: apt install etcd-client")
-    with start((Etcd, etcd), (Nezha, options.kvd)) as servers:
-        return int(any([compare(program, servers) for program in programs]))
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+def test_outputs_and_exit_codes_are_equal(etcd, nezha):
+    differences = []
+    for program in "etcdctl", etcd_tool("etcdctl"):
+        clients = [Client(program, server) for server in (etcd, nezha)]
+        for arguments, text in COMMANDS:
+            expected, found = [client.run(arguments, text) for client in clients]
+            if expected != found:
+                differences.append(f"{program} {' '.join(arguments)} differs\n  etcd   {expected}\n  Nezha  {found}")
+    assert not differences, "\n".join(differences)

@@ -1,23 +1,21 @@
-#!/usr/bin/env python3
 """Runs the commands of etcdctl that need watches against three members: watch, lock, elect and make-mirror.
 
 Watches, locks and elections must continue when the leader is killed. make-mirror copies keys from etcd and to etcd.
 """
 
-import argparse
 import contextlib
 import queue
 import re
 import signal
 import subprocess
-import sys
 import threading
 import time
 
-from calls import delete, get, put, txn, when
-from servers import ROOT, TIMEOUT, Etcd, Nezha, clusters, find_etcd, start
+from clusters import Failed
+from e2e.etcd.calls import delete, get, put, txn, when
+from e2e.support import TIMEOUT, etcd_tool
 
-# Commands that `main` kills at the end.
+# Commands that the test kills at the end.
 RUNNING = contextlib.ExitStack()
 
 
@@ -29,7 +27,7 @@ class Command:
         self.lines = queue.Queue()
         options = [f"--endpoints={','.join(endpoints)}", f"--dial-timeout={TIMEOUT}s"]
         self.process = subprocess.Popen(
-            [find_etcd().with_name("etcdctl"), *options, *arguments.split()],
+            [etcd_tool("etcdctl"), *options, *arguments.split()],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
         )
         RUNNING.callback(self.process.wait)
@@ -52,12 +50,12 @@ class Command:
             except queue.Empty:
                 lines.append(f"(no line within {TIMEOUT} s)")
             if not re.fullmatch(pattern, lines[-1]):
-                raise clusters.Failed(f"etcdctl {self.arguments}: expected {list(patterns)}, got {lines}")
+                raise Failed(f"etcdctl {self.arguments}: expected {list(patterns)}, got {lines}")
         return lines
 
     def expect_nothing(self):
         if not self.lines.empty():
-            raise clusters.Failed(f"etcdctl {self.arguments}: unexpected line {self.lines.get()!r}")
+            raise Failed(f"etcdctl {self.arguments}: unexpected line {self.lines.get()!r}")
 
     def send(self, line):
         print(line, file=self.process.stdin, flush=True)
@@ -68,7 +66,7 @@ def call(server, request):
     end = time.monotonic() + TIMEOUT
     while (response := server.call(*request))["http_status"] != 200:
         if time.monotonic() > end:
-            raise clusters.Failed(f"{request}: {response}")
+            raise Failed(f"{request}: {response}")
         time.sleep(0.05)
     return response
 
@@ -163,23 +161,10 @@ def failover(cluster):
     listener.expect(*successor)
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--kvd", default=ROOT / "target/release/kvd", help="program of Nezha [default: %(default)s]")
-    parser.add_argument("--against-etcd", action="store_true", help="use etcd instead of Nezha, to test this script")
-    options = parser.parse_args()
-    etcd = (Etcd, find_etcd())
-    tested = etcd if options.against_etcd else (Nezha, options.kvd)
-    try:
-        with start((*tested, 3), etcd) as [cluster, other], RUNNING:
-            watch(cluster)
-            mirror(other, cluster, "from-etcd/")
-            mirror(cluster, other, "to-etcd/")
-            failover(cluster)
-    except clusters.Failed as failure:
-        sys.exit(f"failed: {failure}")
-    print("etcdctl watch, make-mirror, lock and elect: passed")
-
-
-if __name__ == "__main__":
-    main()
+def test_watch_mirror_lock_and_elect(start, tested, etcd):
+    cluster = start(tested, 3)
+    with RUNNING:
+        watch(cluster)
+        mirror(etcd, cluster, "from-etcd/")
+        mirror(cluster, etcd, "to-etcd/")
+        failover(cluster)

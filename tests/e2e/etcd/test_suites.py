@@ -1,8 +1,7 @@
-#!/usr/bin/env python3
 """Runs tests that others wrote for etcd against Nezha: those of the Rust crate etcd-client, and etcd's own end-to-end tests.
 
 The lists in suites/ name the tests that pass. The run fails if a listed test fails, and also if an unlisted test passes: then add
-it to its list. Without --all, only a random part of the listed end-to-end tests runs. Needs root, because the tests use fixed
+it to its list. Except in `make test-all`, only a random part of the listed end-to-end tests runs. Needs root, because the tests use fixed
 ports, and so each needs its own network namespace.
 
 These tests fail, and are not listed:
@@ -14,7 +13,6 @@ These tests fail, and are not listed:
   Migrate                     needs the v2 API
 """
 
-import argparse
 import concurrent.futures
 import contextlib
 import json
@@ -23,15 +21,16 @@ import pathlib
 import random
 import re
 import subprocess
-import sys
 import tempfile
 
-import servers
-from servers import ROOT, clusters
+import clusters
+from clusters import ROOT
+from e2e.servers import Nezha, started
+from e2e.support import GO, GOPATH, IS_COMPLETE, KVD, MEMORY, SEED, etcd_tool, output
 
 HERE = pathlib.Path(__file__).resolve().parent
 TARGET = ROOT / "target/test/suites"
-E2E = servers.GOPATH / "src/go.etcd.io/etcd/tests/e2e"
+E2E = GOPATH / "src/go.etcd.io/etcd/tests/e2e"
 # Tests of the etcd v3 API.
 SELECTED = "^Test(Ctl)?V3"
 # These pass even if the server does not support the call.
@@ -39,24 +38,20 @@ MEANINGLESS = "Timeout$|Version|EndpointStatus"
 # These tests allow etcdctl only one second for a step, so that a busy machine can fail them. They have
 # several attempts.
 TIMED, ATTEMPTS = "Lock|Elect", 3
-# Number of end-to-end tests in a run without --all.
+# Number of end-to-end tests outside of `make test-all`.
 DRAWN = 50
-# Tests of etcd-client that run only with --all. This one waits 28 s for tokens to expire.
+# Tests of etcd-client that run only in `make test-all`. This one waits 28 s for tokens to expire.
 SLOW = ["test_auth_refresh_token"]
 # Tests that run at the same time. Most of them wait.
 WORKERS = 4
-TIMEOUT = 90
+TEST_TIMEOUT = 90
 CLONE_NEWNET = 0x40000000
 
 
-class Nezha(servers.Nezha):
+class OnEtcdPort(Nezha):
     """A server that also listens on etcd's port, and whose tokens expire soon, as the tests of etcd-client expect."""
 
     options = ("--listen-etcd", "--auth-token-ttl=2")
-
-
-def output(*words, **options):
-    return subprocess.run(words, check=True, stdout=subprocess.PIPE, text=True, **options).stdout
 
 
 def build_client():
@@ -67,27 +62,27 @@ def build_client():
     command = ["cargo", "test", "--locked", "--no-run", f"--manifest-path={manifest}", f"--target-dir={TARGET}"]
     command += ["--test=client", "--test=namespace", "--message-format=json-render-diagnostics"]
     environment = os.environ | {"CARGO_PROFILE_DEV_DEBUG": "0", "CARGO_INCREMENTAL": "0"}
-    messages = map(json.loads, output(*command, cwd=ROOT, env=environment).splitlines())
+    messages = map(json.loads, output(*command, cwd=ROOT, env=environment, timeout=None).splitlines())
     return [message["executable"] for message in messages if message.get("executable")]
 
 
 def build_e2e():
     """Compiles etcd's end-to-end tests. Returns the test program."""
     program = TARGET / "etcd-e2e"
-    subprocess.run(["go", "test", "-c", "-o", program], cwd=E2E, env=os.environ | servers.GO, check=True)
+    subprocess.run(["go", "test", "-c", "-o", program], cwd=E2E, env=os.environ | GO, check=True)
     return program
 
 
 def isolate():
     """Gives this thread and its child processes their own loopback interface."""
     if clusters.LIBC.unshare(CLONE_NEWNET) != 0:
-        raise PermissionError("cannot create a network namespace: run this script as root")
+        raise PermissionError("cannot create a network namespace: run this test as root")
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
 
 
-def run(*words, **options):
-    """Runs a test program for up to TIMEOUT seconds. Returns its output."""
-    command = ["timeout", "--signal=KILL", str(TIMEOUT), *words]
+def run_test(*words, **options):
+    """Runs a test program for up to TEST_TIMEOUT seconds. Returns its output."""
+    command = ["timeout", "--signal=KILL", str(TEST_TIMEOUT), *words]
     return subprocess.run(
         command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", **options
     ).stdout
@@ -96,17 +91,17 @@ def run(*words, **options):
 @contextlib.contextmanager
 def directory_of_programs():
     """Creates a temporary directory with the programs that the end-to-end tests start: etcd, which is Nezha, and etcdctl."""
-    with tempfile.TemporaryDirectory(dir=servers.MEMORY) as directory:
-        os.symlink(servers.find_etcd().with_name("etcdctl"), f"{directory}/etcdctl")
+    with tempfile.TemporaryDirectory(dir=MEMORY) as directory:
+        os.symlink(etcd_tool("etcdctl"), f"{directory}/etcdctl")
         os.symlink(HERE / "suites/etcd", f"{directory}/etcd")
         yield directory
 
 
-def run_client(kvd, programs, skipped):
+def run_client(programs, skipped):
     """Runs the tests of etcd-client. Returns for each test whether it passed, and the output."""
-    with servers.start((Nezha, kvd)) as [server]:
+    with started(OnEtcdPort) as server:
         server.add_user("root", "rootpwd")
-        text = "".join(run(program, "--exact", *(f"--skip={name}" for name in skipped)) for program in programs)
+        text = "".join(run_test(program, "--exact", *(f"--skip={name}" for name in skipped)) for program in programs)
     return {name: (result == "ok", text) for name, result in re.findall(r"^test (\w+) \.\.\. (ok|FAILED)$", text, re.MULTILINE)}
 
 
@@ -116,7 +111,7 @@ def run_e2e(program, directory, test):
     command = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", program, f"-bin-dir={directory}", "-test.v"]
     for _ in range(ATTEMPTS if re.search(TIMED, test) else 1):
         with tempfile.TemporaryDirectory(dir=directory) as data:
-            text = run(*command, f"-test.run=^{test}$", cwd=E2E, env=os.environ | {"TMPDIR": data})
+            text = run_test(*command, f"-test.run=^{test}$", cwd=E2E, env=os.environ | {"TMPDIR": data, "KVD": str(KVD)})
         if f"--- PASS: {test} " in text:
             return True, text
     return False, text
@@ -127,7 +122,7 @@ def listed(suite):
 
 
 def compare(suite, results, expected):
-    """Compares the results of a suite with the tests that must pass, and prints the differences. Returns whether there are none."""
+    """Compares the results of a suite with the tests that must pass, and prints the differences."""
     passed = {test for test, (passed, _) in results.items() if passed}
     for test in sorted(expected - passed):
         _, text = results.get(test, (False, "there is no result"))
@@ -135,32 +130,22 @@ def compare(suite, results, expected):
     for test in sorted(passed - expected):
         print(f"{test} passes now: add it to {HERE.relative_to(ROOT)}/suites/{suite}.txt")
     print(f"{suite}: {len(passed)} of {len(results)} tests pass, {len(expected)} are expected to", flush=True)
-    return passed == expected
+    assert passed == expected
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--kvd", default=ROOT / "target/release/kvd", type=pathlib.Path, help="kvd binary (%(default)s)")
-    parser.add_argument("--all", action="store_true", help=f"run all end-to-end tests, instead of {DRAWN} of the listed ones")
-    parser.add_argument("--seed", type=int, default=random.randrange(1 << 32), help="seed of the drawn tests (default: random)")
-    options = parser.parse_args()
-    client_tests, e2e_tests = build_client(), build_e2e()
-    expected = {suite: listed(suite) for suite in ("etcd-client", "etcd-e2e")}
-    skipped = [] if options.all else SLOW
-    expected["etcd-client"] = [name for name in expected["etcd-client"] if name not in skipped]
-    if options.all:
-        names = [name for name in output(e2e_tests, f"-test.list={SELECTED}").split() if not re.search(MEANINGLESS, name)]
+def test_etcd_client():
+    skipped = [] if IS_COMPLETE else SLOW
+    with concurrent.futures.ThreadPoolExecutor(1, initializer=isolate) as worker:
+        results = worker.submit(run_client, build_client(), skipped).result()
+    compare("etcd-client", results, set(listed("etcd-client")) - set(skipped))
+
+
+def test_etcd_e2e():
+    program, expected = build_e2e(), listed("etcd-e2e")
+    if IS_COMPLETE:
+        names = [name for name in output(program, f"-test.list={SELECTED}").split() if not re.search(MEANINGLESS, name)]
     else:
-        names = expected["etcd-e2e"] = random.Random(options.seed).sample(expected["etcd-e2e"], DRAWN)
-        print(f"{DRAWN} end-to-end tests, --seed {options.seed}", flush=True)
-    os.environ["KVD"] = str(options.kvd.resolve())
-    with directory_of_programs() as programs:
-        with concurrent.futures.ThreadPoolExecutor(WORKERS, initializer=isolate) as workers:
-            client = workers.submit(run_client, options.kvd, client_tests, skipped)
-            e2e = workers.map(lambda name: run_e2e(e2e_tests, programs, name), names)
-            results = {"etcd-client": client.result(), "etcd-e2e": dict(zip(names, e2e))}
-    return int(not all([compare(suite, result, set(expected[suite])) for suite, result in results.items()]))
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+        names = expected = random.Random(SEED).sample(expected, DRAWN)
+    with directory_of_programs() as programs, concurrent.futures.ThreadPoolExecutor(WORKERS, initializer=isolate) as workers:
+        results = dict(zip(names, workers.map(lambda name: run_e2e(program, programs, name), names)))
+    compare("etcd-e2e", results, set(expected))

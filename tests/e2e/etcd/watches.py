@@ -2,9 +2,10 @@
 
 import itertools
 
-from calls import ALL, delete, put, txn
-from sequences import COMPACTED, KEYS
-from servers import PAST, call_all, clusters
+from clusters import Failed
+from e2e.etcd.calls import ALL, delete, put, txn
+from e2e.etcd.sequences import COMPACTED, KEYS
+from e2e.servers import PAST, call_all
 
 # Watches on the stream of one round, and the random calls that they observe.
 WATCHES, CALLS = 30, 60
@@ -34,10 +35,10 @@ class Receiver:
             self.created += 1
         revisions = [int(event["kv"]["mod_revision"]) for event in response.get("events", [])]
         if "result" not in message or watch not in self.indexes:
-            raise clusters.Failed(f"{self.server.store}: unexpected response of a watch: {message}")
+            raise Failed(f"{self.server.store}: unexpected response of a watch: {message}")
         if revisions:
             if revisions[0] <= self.revisions.get(watch, 0) or revisions[-1] > int(response["header"]["revision"]):
-                raise clusters.Failed(f"{self.server.store}: response splits a revision, or its header is too old: {message}")
+                raise Failed(f"{self.server.store}: response splits a revision, or its header is too old: {message}")
             self.revisions[watch] = revisions[-1]
         self.received[self.indexes[watch]] += response.get("events", [])
         if response.get("canceled"):
@@ -81,6 +82,6 @@ def compare_watches(servers, generator, rounds):
         for request, *received in zip(requests, *(receiver.finish() for receiver in receivers)):
             for etcd, nezha in itertools.zip_longest(*received):
                 if not equal(etcd, nezha):
-                    raise clusters.Failed(f"watch {request} differs\n  etcd    {etcd}\n  Nezha   {nezha}")
+                    raise Failed(f"watch {request} differs\n  etcd    {etcd}\n  Nezha   {nezha}")
                 total += 1
     return f"{rounds * WATCHES} random watches with {total} events: no difference"

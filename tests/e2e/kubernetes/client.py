@@ -2,35 +2,19 @@
 
 import http.client
 import json
-import pathlib
 import ssl
-import sys
 import threading
 import time
 import urllib.parse
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
-sys.path.append(str(ROOT / "benches/suite"))
-
-# The other modules import these names from here, because this module extends the path.
-from clusters import NETWORK_ERRORS, Exited, Failed, run_script, short, wait_for
+from clusters import NETWORK_ERRORS, Failed, short, wait_for
+from e2e.support import equal, expect
 
 TLS = ssl._create_unverified_context()
 JSON = "application/json"
 METADATA = f"{JSON};as=PartialObjectMetadataList;g=meta.k8s.io;v=v1"
 MERGE = "application/merge-patch+json"
 STRATEGIC = "application/strategic-merge-patch+json"
-
-
-def expect(condition, message):
-    """Raises Failed if the condition is false. Returns True, for use in `wait_for`."""
-    if not condition:
-        raise Failed(message)
-    return True
-
-
-def equal(found, expected, what):
-    return expect(found == expected, f"{what}: expected {short(expected)}, found {short(found)}")
 
 
 def equal_versions(found, expected, what):

@@ -5,7 +5,8 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from client import MERGE, NETWORK_ERRORS, STRATEGIC, Informer, key_of
+from clusters import NETWORK_ERRORS
+from e2e.kubernetes.client import MERGE, STRATEGIC, Informer, key_of
 
 NAMES = [f"node-{i}" for i in range(5)]
 

@@ -10,12 +10,13 @@ import subprocess
 import threading
 import time
 
-from client import ROOT, Api, Exited, Failed, expect, short, wait_for
-from nodes import Nodes
-
 import clusters
+from clusters import ROOT, Exited, Failed, short, wait_for
+from e2e.kubernetes.client import Api
+from e2e.kubernetes.nodes import Nodes
+from e2e.support import expect
 
-PROGRAMS = ROOT / "target/kubernetes/bin"
+KUBERNETES = ROOT / "target/kubernetes/bin"
 CONTROLLERS = ("kube-controller-manager", "kube-scheduler")
 # The advertised address of each API server. These addresses are reserved for documentation, and no client
 # connects to them.
@@ -136,7 +137,7 @@ class Cluster:
     def spawn(self, name, program, options, subcommand=()):
         """Starts a process. The kernel kills it when the calling thread ends."""
         flags = [f"--{option.replace('_', '-')}={value}" for option, value in options.items()]
-        command = [PROGRAMS / program, *subcommand, *flags]
+        command = [KUBERNETES / program, *subcommand, *flags]
         with open(self.directory / f"{name}.log", "ab") as log:
             self.processes[name] = subprocess.Popen(
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, preexec_fn=clusters.die_with_parent
@@ -225,7 +226,7 @@ class Cluster:
 
     def kubectl(self, *words, stdin=None):
         options = [f"--kubeconfig={self.directory}/admin.kubeconfig", f"--cache-dir={self.directory}/kubectl"]
-        result = subprocess.run([PROGRAMS / "kubectl", *options, *words], input=stdin, capture_output=True, text=True, timeout=120)
+        result = subprocess.run([KUBERNETES / "kubectl", *options, *words], input=stdin, capture_output=True, text=True, timeout=120)
         expect(result.returncode == 0, f"kubectl {' '.join(words)}: {short(result.stderr.strip())}")
         return result.stdout
 

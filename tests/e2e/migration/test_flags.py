@@ -1,10 +1,8 @@
-#!/usr/bin/env python3
 """Starts etcd, and kvd under the name etcd, with the same flags. Both must accept and refuse the same clients.
 
 Also checks that kvd knows all flags of etcd, and that neither program starts in the data directory of the other.
 """
 
-import argparse
 import contextlib
 import http.client
 import os
@@ -13,12 +11,12 @@ import re
 import socket
 import ssl
 import subprocess
-import sys
-import tempfile
 
-sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
+import pytest
 
-from servers import MEMORY, ROOT, TIMEOUT, clusters, find_etcd
+import clusters
+from clusters import Failed, wait_for
+from e2e.support import KVD, TIMEOUT, etcd_tool, find_etcd
 
 TLS, PLAIN, BOTH, METRICS, PEER = clusters.free_ports(5)
 CERT, KEY = "users/root.pem", "users/root-key.pem"
@@ -35,19 +33,15 @@ IGNORED = """snapshot-count=9 max-wals=9 max-snapshots=9 backend-batch-limit=9 p
 metrics=basic log-outputs=stderr strict-reconfig-check peer-auto-tls""".split()
 
 
-def expect(what, found, expected):
-    if found != expected:
-        raise clusters.Failed(f"{what}: expected {expected!r}, found {found!r}")
-
-
-def run(*words):
+def run_merged(*words):
+    """Runs a command, whose result has stderr in `stdout`."""
     return subprocess.run(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=TIMEOUT)
 
 
 def etcdctl(line):
     """Returns the output of etcdctl, which has the certificate of root."""
     options = [f"--endpoints=https://127.0.0.1:{TLS}", "--cacert=ca.pem", f"--cert={CERT}", f"--key={KEY}"]
-    return run(find_etcd().with_name("etcdctl"), *options, "--dial-timeout=30s", "--command-timeout=30s", *line.split()).stdout
+    return run_merged(etcd_tool("etcdctl"), *options, "--dial-timeout=30s", "--command-timeout=30s", *line.split()).stdout
 
 
 def tls(has_certificate=True, suite=None):
@@ -92,11 +86,11 @@ def member(*command, **variables):
     with open("log", "w") as log:
         process = subprocess.Popen(command, env=os.environ | variables, stderr=log, preexec_fn=clusters.die_with_parent)
     try:
-        clusters.wait_for("the member", lambda: process.poll() is not None or serves(PLAIN, path="/health"))
-        expect("exit code", process.poll(), None)
+        wait_for("the member", lambda: process.poll() is not None or serves(PLAIN, path="/health"))
+        assert process.poll() is None, "exit code"
         yield
-    except clusters.Failed as error:
-        raise clusters.Failed(f"{command[0]}: {error}\n{pathlib.Path('log').read_text()[-3000:]}") from None
+    except (Failed, AssertionError) as error:
+        raise Failed(f"{command[0]}: {error}\n{pathlib.Path('log').read_text()[-3000:]}") from None
     finally:
         process.kill()
         process.wait()
@@ -109,18 +103,18 @@ def check_flags(program, name):
     with member(program, *flags, ETCD_NAME=name, ETCD_MAX_CONCURRENT_STREAMS="7"):
         for port, expected in [(TLS, [False, False, True]), (BOTH, [True, False, True]), (METRICS, [False, False, True])]:
             found = [serves(port, context, "/livez") for context in (None, tls(False), tls())]
-            expect(f"port {port} without TLS, without and with a certificate", found, expected)
+            assert found == expected, f"port {port} without TLS, without and with a certificate"
         for path in ("/readyz", "/health?exclude=NOSPACE&serializable=true", "/health?serializable=false", "/metrics"):
-            clusters.wait_for(path, lambda path=path: serves(METRICS, tls(), path))
+            wait_for(path, lambda path=path: serves(METRICS, tls(), path))
         found = [serves(TLS, tls(suite=suite)) for suite in ("AES128+AESGCM", "CHACHA20", "AES256")]
-        expect("cipher suites", found, [True, True, False])
-        expect("limit of streams", streams_max(), 7)
-        expect("client URL", etcdctl("member list").split(", ")[4], URLS["advertise-client-urls"])
-        expect("small value", etcdctl("put key value"), "OK\n")
-        expect("large value", etcdctl(f"put key {'x' * 5000}").splitlines()[-1], "Error: etcdserver: request is too large")
+        assert found == [True, True, False], "cipher suites"
+        assert streams_max() == 7, "limit of streams"
+        assert etcdctl("member list").split(", ")[4] == URLS["advertise-client-urls"], "client URL"
+        assert etcdctl("put key value") == "OK\n", "small value"
+        assert etcdctl(f"put key {'x' * 5000}").splitlines()[-1] == "Error: etcdserver: request is too large", "large value"
         for line in ("user add root:password", "role add root", "user grant-role root root", "auth enable"):
             etcdctl(line)
-        expect("without --client-cert-auth", etcdctl("get key").splitlines()[-1], "Error: etcdserver: user name is empty")
+        assert etcdctl("get key").splitlines()[-1] == "Error: etcdserver: user name is empty", "without --client-cert-auth"
         return accepts_ipv6(METRICS)
 
 
@@ -130,42 +124,36 @@ def check_file(program, name):
     settings |= {"initial-cluster": f"{name}=http://127.0.0.1:{PEER},other=http://127.0.0.1:1", "initial-cluster-token": "other"}
     pathlib.Path("etcd.yaml").write_text("".join(f"{key}: {value}\n" for key, value in settings.items()))
     with member(program, "--config-file=etcd.yaml", "--name=ignored", ETCD_DATA_DIR="ignored"):
-        expect("with --client-cert-auth", etcdctl("get key"), "key\nvalue\n")
-        expect("TLS 1.2", serves(TLS, tls(suite="AESGCM")), False)
+        assert etcdctl("get key") == "key\nvalue\n", "with --client-cert-auth"
+        assert serves(TLS, tls(suite="AESGCM")) is False, "TLS 1.2"
 
 
 def check_refused(directory, command, code, text):
     def files():
         return {path: (path.stat().st_mtime_ns, path.stat().st_mode) for path in pathlib.Path(directory).rglob("*")}
 
-    before, result = files(), run(*command, f"--data-dir={directory}")
-    expect(f"exit code and message of {command[0]} in\n{result.stdout}", (result.returncode, text in result.stdout), (code, True))
-    expect(f"files in {directory}", files(), before)
+    before, result = files(), run_merged(*command, f"--data-dir={directory}")
+    assert (result.returncode, text in result.stdout) == (code, True), f"exit code and message of {command[0]} in\n{result.stdout}"
+    assert files() == before, f"files in {directory}"
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--kvd", default=ROOT / "target/release/kvd", type=pathlib.Path, help="kvd binary (%(default)s)")
-    kvd, etcd = parser.parse_args().kvd.resolve(), find_etcd()
-    with tempfile.TemporaryDirectory(dir=MEMORY) as directory, contextlib.chdir(directory):
-        os.symlink(kvd, "etcd")
-        run(kvd, "certs", "--dir=.", "n1=127.0.0.1").check_returncode()
-        flags = re.compile(r"^  --(?:experimental-)?([\w-]+)", re.MULTILINE)
-        known, wanted = (set(flags.findall(run(program, "--help").stdout)) for program in ("./etcd", etcd))
-        expect("unknown flags", (wanted - known, len(wanted) > 90), (set(), True))
-        expect("version", run("./etcd", "-version").stdout[:18], "etcd Version: 3.5.")
-        has_ipv6 = check_flags(etcd, "real")
-        check_file(etcd, "real")
-        expect("IPv6", check_flags("./etcd", "nezha"), has_ipv6)
-        logged = re.findall(r'"setting":"--([\w-]+)"', pathlib.Path("log").read_text())
-        expect("logged flags", sorted(logged), sorted(flag.partition("=")[0] for flag in IGNORED))
-        check_refused("real.etcd", ["./etcd", *FLAGS], 13, "kvctl import")
-        check_refused("real.etcd", [kvd, "--name=real", "--initial-cluster=real=127.0.0.1:7380"], 13, "kvctl import")
-        check_refused("nezha.etcd", [etcd, *FLAGS], 1, "not a directory")
-        check_refused("nezha.etcd", ["./etcd", "--force-new-cluster"], 2, "--force-new-cluster")
-        check_file("./etcd", "nezha")
-    print("flags, variables and the configuration file have the same effects as in etcd")
-
-
-if __name__ == "__main__":
-    clusters.run_script(main)
+@pytest.mark.drawn
+def test_flags_variables_and_files_have_the_same_effects(scratch, monkeypatch):
+    etcd = find_etcd()
+    monkeypatch.chdir(scratch)
+    os.symlink(KVD, "etcd")
+    run_merged(KVD, "certs", "--dir=.", "n1=127.0.0.1").check_returncode()
+    flags = re.compile(r"^  --(?:experimental-)?([\w-]+)", re.MULTILINE)
+    known, wanted = (set(flags.findall(run_merged(program, "--help").stdout)) for program in ("./etcd", etcd))
+    assert (wanted - known, len(wanted) > 90) == (set(), True), "unknown flags"
+    assert run_merged("./etcd", "-version").stdout[:18] == "etcd Version: 3.5.", "version"
+    has_ipv6 = check_flags(etcd, "real")
+    check_file(etcd, "real")
+    assert check_flags("./etcd", "nezha") == has_ipv6, "IPv6"
+    logged = re.findall(r'"setting":"--([\w-]+)"', pathlib.Path("log").read_text())
+    assert sorted(logged) == sorted(flag.partition("=")[0] for flag in IGNORED), "logged flags"
+    check_refused("real.etcd", ["./etcd", *FLAGS], 13, "kvctl import")
+    check_refused("real.etcd", [KVD, "--name=real", "--initial-cluster=real=127.0.0.1:7380"], 13, "kvctl import")
+    check_refused("nezha.etcd", [etcd, *FLAGS], 1, "not a directory")
+    check_refused("nezha.etcd", ["./etcd", "--force-new-cluster"], 2, "--force-new-cluster")
+    check_file("./etcd", "nezha")

@@ -1,26 +1,25 @@
-#!/usr/bin/env python3
 """Runs `kvctl import` from a real etcd to Nezha.
 
 Keys, leases, locks and users must keep their meaning, and an unfinished copy must stay invisible. To act during an import, the test
 delays the first request that kvctl sends to the source after the copy.
 """
 
-import argparse
 import contextlib
 import json
 import os
-import pathlib
 import re
 import signal
 import socket
 import subprocess
-import sys
 import threading
 import time
 
-sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
+import pytest
 
-from servers import ROOT, TIMEOUT, Etcd, Nezha, clusters, find_etcd, start
+import clusters
+from clusters import wait_for
+from e2e.servers import Nezha
+from e2e.support import KVCTL, KVD, TIMEOUT, etcd_tool
 
 BUMP = 1_000_000_000
 # A value of the source has this text, so that the relay recognizes the snapshot.
@@ -35,10 +34,6 @@ class SmallNezha(Nezha):
     options = ("--value-bytes-max=64KiB",)
 
 
-def expect(found, expected):
-    assert found == expected, f"expected {str(expected)[:1000]}, found {str(found)[:1000]}"
-
-
 def ok(server, path, **body):
     response = server.call(path, body)
     assert response["http_status"] == 200, (path, response)
@@ -46,7 +41,7 @@ def ok(server, path, **body):
 
 
 def rows(server):
-    return clusters.wait_for("a read", lambda: server.call("kv/range", ALL).get("kvs"))
+    return wait_for("a read", lambda: server.call("kv/range", ALL).get("kvs"))
 
 
 def fill(etcd, count, value):
@@ -62,7 +57,7 @@ def is_importing(server, path="kv/range", body=ALL | {"serializable": True}):
 
 
 def spawn(endpoints, *arguments, **variables):
-    command = [OPTIONS.kvctl, "--endpoints", ",".join(endpoints), "-w", "json", "--timeout=5m", *arguments]
+    command = [KVCTL, "--endpoints", ",".join(endpoints), "-w", "json", "--timeout=5m", *arguments]
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
     return subprocess.Popen(command, env=os.environ | variables, preexec_fn=clusters.die_with_parent, **pipes)
 
@@ -124,231 +119,221 @@ def paused_import(etcd, target, code=0, text="", during_copy=lambda: None):
         finish(process, code, text)
 
 
-def changes():
+@pytest.mark.drawn
+def test_changes(etcd, nezha):
     """Changes of the source fail the import, and the last attempt has exactly the data of the source."""
-    with start((Etcd, find_etcd()), (Nezha, OPTIONS.kvd)) as (etcd, nezha):
-        fill(etcd, 300, "")
-        # The key of the owner of the lock is the older one, but sorts after that of the waiter.
-        owner, waiter, ending = 0x20, 0x10, 7
-        for lease in (owner, waiter, ending):
-            ok(etcd, "lease/grant", ID=lease, TTL=3600)
-        for key, lease in [("job/20", owner), ("job/10", waiter), ("a/1", owner), ("a/2", ending), ("b/\0\xff", 0)]:
-            ok(etcd, "kv/put", key=key, lease=lease)
+    fill(etcd, 300, "")
+    # The key of the owner of the lock is the older one, but sorts after that of the waiter.
+    owner, waiter, ending = 0x20, 0x10, 7
+    for lease in (owner, waiter, ending):
+        ok(etcd, "lease/grant", ID=lease, TTL=3600)
+    for key, lease in [("job/20", owner), ("job/10", waiter), ("a/1", owner), ("a/2", ending), ("b/\0\xff", 0)]:
+        ok(etcd, "kv/put", key=key, lease=lease)
 
-        def compact():
-            for _ in range(2):
-                ok(etcd, "kv/put", key="a/3")
-            ok(etcd, "kv/compaction", revision="now")
+    def compact():
+        for _ in range(2):
+            ok(etcd, "kv/put", key="a/3")
+        ok(etcd, "kv/compaction", revision="now")
 
-        for change, text in [
-            (lambda: ok(etcd, "kv/put", key="a/3"), "the key a/3 was written"),
-            (lambda: ok(etcd, "kv/deleterange", key="a/4"), "the key a/4 was deleted"),
-            (lambda: ok(etcd, "kv/deleterange", key="a/1"), "the key a/1 was deleted"),
-            (lambda: ok(etcd, "lease/grant", ID=9, TTL=3600), "9 was granted"),
-            (lambda: etcd.add_user("ann"), "users or roles differ"),
-            (compact, "has compacted"),
-        ]:
-            with paused_import(etcd, nezha, 12, text):
-                change()
-        for path, body in [
-            ("kv/range", ALL),
-            ("kv/txn", {"success": [{"request_range": ALL}]}),
-            ("kv/put", {"key": "k"}),
-            ("kv/deleterange", ALL),
-            ("lock/lock", {"name": "job", "lease": waiter}),
-            ("lease/grant", {"TTL": 60}),
-            ("lease/leases", {}),
-            *((f"lease/{call}", {"ID": 404}) for call in ("revoke", "keepalive", "timetolive")),
-            ("auth/role/add", {"name": "role"}),
-        ]:
-            assert is_importing(nezha, path, body), (path, nezha.call(path, body))
-        # After UNAVAILABLE, `etcdctl snapshot save` would retry for many minutes.
-        refusal = nezha.call("maintenance/snapshot", {})
-        assert "an import is unfinished" in str(refusal) and not is_importing(nezha, "maintenance/snapshot", {}), refusal
-        expect([nezha.call(path, None)["http_status"] for path in ("/livez", "/readyz", "/health")], [200, 200, 503])
-        kvctl(nezha, "status", code=6, text="kvctl import --abort")
+    for change, text in [
+        (lambda: ok(etcd, "kv/put", key="a/3"), "the key a/3 was written"),
+        (lambda: ok(etcd, "kv/deleterange", key="a/4"), "the key a/4 was deleted"),
+        (lambda: ok(etcd, "kv/deleterange", key="a/1"), "the key a/1 was deleted"),
+        (lambda: ok(etcd, "lease/grant", ID=9, TTL=3600), "9 was granted"),
+        (lambda: etcd.add_user("ann"), "users or roles differ"),
+        (compact, "has compacted"),
+    ]:
+        with paused_import(etcd, nezha, 12, text):
+            change()
+    for path, body in [
+        ("kv/range", ALL),
+        ("kv/txn", {"success": [{"request_range": ALL}]}),
+        ("kv/put", {"key": "k"}),
+        ("kv/deleterange", ALL),
+        ("lock/lock", {"name": "job", "lease": waiter}),
+        ("lease/grant", {"TTL": 60}),
+        ("lease/leases", {}),
+        *((f"lease/{call}", {"ID": 404}) for call in ("revoke", "keepalive", "timetolive")),
+        ("auth/role/add", {"name": "role"}),
+    ]:
+        assert is_importing(nezha, path, body), (path, nezha.call(path, body))
+    # After UNAVAILABLE, `etcdctl snapshot save` would retry for many minutes.
+    refusal = nezha.call("maintenance/snapshot", {})
+    assert "an import is unfinished" in str(refusal) and not is_importing(nezha, "maintenance/snapshot", {}), refusal
+    assert [nezha.call(path, None)["http_status"] for path in ("/livez", "/readyz", "/health")] == [200, 200, 503]
+    kvctl(nezha, "status", code=6, text="kvctl import --abort")
 
-        with paused_import(etcd, nezha, 13, "another import has replaced"):
-            kvctl(nezha, "import", "--abort")
-        expect([ok(nezha, "kv/range", **ALL).get("kvs"), ok(nezha, "lease/leases").get("leases")], [None, None])
+    with paused_import(etcd, nezha, 13, "another import has replaced"):
+        kvctl(nezha, "import", "--abort")
+    assert [ok(nezha, "kv/range", **ALL).get("kvs"), ok(nezha, "lease/leases").get("leases")] == [None, None]
 
-        with paused_import(etcd, nezha):
-            ok(etcd, "lease/revoke", ID=ending)
-        for lease in (owner, waiter, 9):
-            found = ok(nezha, "lease/timetolive", ID=lease)
-            assert found["grantedTTL"] == "3600" and int(found["TTL"]) > 3500, found
-        expect(ok(nezha, "lease/timetolive", ID=ending)["TTL"], "-1")
-        kvctl(nezha, "import", "--source", etcd.endpoint(0), code=4, text="the target is not empty")
-        kvctl(nezha, "import", "--abort", code=4, text="no unfinished import")
-        expect(rows(nezha), rows(etcd))
-        assert nezha.known["now"] > etcd.known["now"] + BUMP
-        nezha.open("watch", [{"create_request": {"key": "a/0", "start_revision": etcd.known["now"] + 1}}])
-        expect([nezha.next("watch")["result"].get("compact_revision") for _ in range(2)], [None, str(nezha.known["now"] + 1)])
+    with paused_import(etcd, nezha):
+        ok(etcd, "lease/revoke", ID=ending)
+    for lease in (owner, waiter, 9):
+        found = ok(nezha, "lease/timetolive", ID=lease)
+        assert found["grantedTTL"] == "3600" and int(found["TTL"]) > 3500, found
+    assert ok(nezha, "lease/timetolive", ID=ending)["TTL"] == "-1"
+    kvctl(nezha, "import", "--source", etcd.endpoint(0), code=4, text="the target is not empty")
+    kvctl(nezha, "import", "--abort", code=4, text="no unfinished import")
+    assert rows(nezha) == rows(etcd)
+    assert nezha.known["now"] > etcd.known["now"] + BUMP
+    nezha.open("watch", [{"create_request": {"key": "a/0", "start_revision": etcd.known["now"] + 1}}])
+    assert [nezha.next("watch")["result"].get("compact_revision") for _ in range(2)] == [None, str(nezha.known["now"] + 1)]
 
-        # The locks of etcd's clients watch from the current revision.
-        nezha.open("watch", [{"create_request": {"key": "job/20", "start_revision": "now", "filters": ["NOPUT"]}}])
-        assert nezha.next("watch")["result"]["created"]
-        # Regression: the import lost the order of create_revision, so that both clients got the lock.
-        nezha.open("lock/lock", [{"name": "job", "lease": waiter}])
-        ok(nezha, "lock/lock", name="job", lease=owner)
-        released = ok(nezha, "lease/revoke", ID=owner)["header"]["revision"]
-        expect(nezha.next("lock/lock")["header"]["revision"], released)
-        expect(nezha.next("watch")["result"]["events"][0]["type"], "DELETE")
+    # The locks of etcd's clients watch from the current revision.
+    nezha.open("watch", [{"create_request": {"key": "job/20", "start_revision": "now", "filters": ["NOPUT"]}}])
+    assert nezha.next("watch")["result"]["created"]
+    # Regression: the import lost the order of create_revision, so that both clients got the lock.
+    nezha.open("lock/lock", [{"name": "job", "lease": waiter}])
+    ok(nezha, "lock/lock", name="job", lease=owner)
+    released = ok(nezha, "lease/revoke", ID=owner)["header"]["revision"]
+    assert nezha.next("lock/lock")["header"]["revision"] == released
+    assert nezha.next("watch")["result"]["events"][0]["type"] == "DELETE"
 
 
-def files():
+@pytest.mark.drawn
+def test_files(start, etcd):
     """A refused file changes nothing. A backup can restore each revision after an import."""
-    with start((Etcd, find_etcd()), (SmallNezha, OPTIONS.kvd)) as (etcd, nezha):
-        file, backups = etcd.directory / "snapshot.db", etcd.directory / "backups"
+    nezha = start(SmallNezha)
+    file, backups = etcd.directory / "snapshot.db", etcd.directory / "backups"
 
-        def save():
-            command = [find_etcd().with_name("etcdctl"), "--endpoints", etcd.endpoint(0), "snapshot", "save", file]
-            subprocess.run(command, check=True, capture_output=True, timeout=TIMEOUT)
-            return file.read_bytes()
+    def save():
+        command = [etcd_tool("etcdctl"), "--endpoints", etcd.endpoint(0), "snapshot", "save", file]
+        subprocess.run(command, check=True, capture_output=True, timeout=TIMEOUT)
+        return file.read_bytes()
 
-        fill(etcd, 300, "x" * 500)
-        for key, value, text in [("large", "x" * 70_000, "key large: its value has 70000"), ("k" * 9000, "", "kk: it has 9000")]:
-            ok(etcd, "kv/put", key=key, value=value)
-            save()
-            kvctl(nezha, "import", "--file", file, code=4, text=text)
-            ok(etcd, "kv/deleterange", key=key)
-        whole = save()
-        for content, text in [(whole[:20_000], "page"), (whole.replace(b"xxx", b"xyx", 1), "SHA-256")]:
-            file.write_bytes(content)
-            kvctl(nezha, "import", "--file", file, code=8, text=text)
-        expect(ok(nezha, "kv/range", **ALL)["header"]["revision"], "1")
+    fill(etcd, 300, "x" * 500)
+    for key, value, text in [("large", "x" * 70_000, "key large: its value has 70000"), ("k" * 9000, "", "kk: it has 9000")]:
+        ok(etcd, "kv/put", key=key, value=value)
+        save()
+        kvctl(nezha, "import", "--file", file, code=4, text=text)
+        ok(etcd, "kv/deleterange", key=key)
+    whole = save()
+    for content, text in [(whole[:20_000], "page"), (whole.replace(b"xxx", b"xyx", 1), "SHA-256")]:
+        file.write_bytes(content)
+        kvctl(nezha, "import", "--file", file, code=8, text=text)
+    assert ok(nezha, "kv/range", **ALL)["header"]["revision"] == "1"
 
-        def back_up():
-            process, revision = spawn(nezha.endpoints(), "backup", "run", backups), nezha.known["now"]
-            listed = lambda: spawn(nezha.endpoints(), "backup", "list", backups).communicate()[0]
-            clusters.wait_for("the backup", lambda: re.search(rf'revision": ?{revision}\b', listed()))
-            process.terminate()
-            process.wait()
+    def back_up():
+        process, revision = spawn(nezha.endpoints(), "backup", "run", backups), nezha.known["now"]
+        listed = lambda: spawn(nezha.endpoints(), "backup", "list", backups).communicate()[0]
+        wait_for("the backup", lambda: re.search(rf'revision": ?{revision}\b', listed()))
+        process.terminate()
+        process.wait()
 
-        back_up()
-        expected = rows(etcd)
-        kvctl(nezha, "import", "--file", etcd.data_dir(0) / "member/snap/db", code=2, text="is in use")
-        etcd.signal(0, signal.SIGTERM)
-        imported = json.loads(kvctl(nezha, "import", "--file", etcd.data_dir(0) / "member/snap/db", text="no checksum"))
-        expect([imported["keys"], imported["source_revision"], rows(nezha)], [301, etcd.known["now"], expected])
-        ok(nezha, "kv/deleterange", **ALL)
-        back_up()
+    back_up()
+    expected = rows(etcd)
+    kvctl(nezha, "import", "--file", etcd.data_dir(0) / "member/snap/db", code=2, text="is in use")
+    etcd.signal(0, signal.SIGTERM)
+    imported = json.loads(kvctl(nezha, "import", "--file", etcd.data_dir(0) / "member/snap/db", text="no checksum"))
+    assert [imported["keys"], imported["source_revision"], rows(nezha)] == [301, etcd.known["now"], expected]
+    ok(nezha, "kv/deleterange", **ALL)
+    back_up()
 
-        class Restored(Nezha):
-            options = (f"--restore-from={backups}", f"--restore-revision={imported['revision']}")
+    class Restored(Nezha):
+        options = (f"--restore-from={backups}", f"--restore-revision={imported['revision']}")
 
-        with start((Restored, OPTIONS.kvd)) as (restored,):
-            expect(rows(restored), expected)
+    restored = start(Restored)
+    assert rows(restored) == expected
 
 
-def full_lease():
+@pytest.mark.drawn
+def test_full_lease(etcd, nezha):
     """kvctl refuses a lease with more than 128 MiB of keys before it changes the target."""
-    with start((Etcd, find_etcd()), (Nezha, OPTIONS.kvd)) as (etcd, nezha):
-        ok(etcd, "lease/grant", ID=0xABC, TTL=3600)
-        # The import reads this key first, so that a long key crosses the limit.
-        ok(etcd, "kv/put", key="/excess", lease=0xABC)
-        for first in range(0, 16 << 10, 128):
-            ok(etcd, "kv/txn", success=[{"request_put": {"key": f"{n:08}" * 1024, "lease": 0xABC}} for n in range(first, first + 128)])
-        kvctl(nezha, "import", "--source", etcd.endpoint(0), code=4, text="cannot import the lease abc")
-        assert not is_importing(nezha)
-        ok(etcd, "kv/put", key="/excess")
-        kvctl(nezha, "import", "--source", etcd.endpoint(0))
+    ok(etcd, "lease/grant", ID=0xABC, TTL=3600)
+    # The import reads this key first, so that a long key crosses the limit.
+    ok(etcd, "kv/put", key="/excess", lease=0xABC)
+    for first in range(0, 16 << 10, 128):
+        ok(etcd, "kv/txn", success=[{"request_put": {"key": f"{n:08}" * 1024, "lease": 0xABC}} for n in range(first, first + 128)])
+    kvctl(nezha, "import", "--source", etcd.endpoint(0), code=4, text="cannot import the lease abc")
+    assert not is_importing(nezha)
+    ok(etcd, "kv/put", key="/excess")
+    kvctl(nezha, "import", "--source", etcd.endpoint(0))
 
 
-def users():
+@pytest.mark.drawn
+def test_users(start, etcd, nezha):
     """The source needs TLS and a user. One target has no users, and one has its own root."""
-    with start((Etcd, find_etcd()), (Nezha, OPTIONS.kvd), (Nezha, OPTIONS.kvd)) as (etcd, nezha, secured):
-        fill(etcd, 100, "")
-        for server, user, password, prefix in [(etcd, "root", "old", None), (etcd, "ann", "her", "a/"), (secured, "root", "new", None)]:
-            server.add_user(user, password, prefix)
-        ok(secured, "auth/enable")
-        # Neither the users of an open source nor those of an open target may gain permissions.
-        kvctl(secured, "import", "--source", etcd.endpoint(0), "--user=root", code=4, text="only root", KVCTL_PASSWORD="new")
-        kvctl(nezha, "role", "add", "other")
-        kvctl(nezha, "import", "--source", etcd.endpoint(0), code=4, text="only root")
-        kvctl(nezha, "role", "delete", "other")
-        ok(etcd, "auth/enable")
-        etcd.signal(0, signal.SIGTERM)
-        ca, cert, key = clusters.SecureNezha.certificate(nezha, "members/all")
-        command = [part.replace("client-urls=http:", "client-urls=https:") for part in etcd.command(0)]
-        etcd.command = lambda _: [*command, f"--trusted-ca-file={ca}", f"--cert-file={cert}", f"--key-file={key}"]
-        etcd.execute(0)
-        source = ["import", "--source", f"https://{etcd.endpoint(0)}", "--source-cacert", ca, "--source-cert", cert, "--source-key", key]
-        kvctl(nezha, *source, code=14, text="--source-user")
-        for user, password, code in [("root", "wrong", 14), ("ann", "her", 14), ("root", "old", 0)]:
-            kvctl(nezha, *source, "--source-user", user, code=code, KVCTL_SOURCE_PASSWORD=password)
-        source = ["import", "--source", nezha.endpoint(0), "--source-user=root"]
-        kvctl(secured, *source, code=14, KVCTL_SOURCE_PASSWORD="old")
-        kvctl(secured, *source, "--user=root", KVCTL_SOURCE_PASSWORD="old", KVCTL_PASSWORD="new")
-        for target in (nezha, secured):
-            kvctl(target, "get", "a/1", code=14)
-            for user, password, key, code in [("ann", "her", "a/1", 0), ("ann", "her", "marker", 14), ("root", "old", "marker", 0)]:
-                kvctl(target, "get", key, "--user", user, code=code, KVCTL_PASSWORD=password)
+    secured = start(Nezha)
+    fill(etcd, 100, "")
+    for server, user, password, prefix in [(etcd, "root", "old", None), (etcd, "ann", "her", "a/"), (secured, "root", "new", None)]:
+        server.add_user(user, password, prefix)
+    ok(secured, "auth/enable")
+    # Neither the users of an open source nor those of an open target may gain permissions.
+    kvctl(secured, "import", "--source", etcd.endpoint(0), "--user=root", code=4, text="only root", KVCTL_PASSWORD="new")
+    kvctl(nezha, "role", "add", "other")
+    kvctl(nezha, "import", "--source", etcd.endpoint(0), code=4, text="only root")
+    kvctl(nezha, "role", "delete", "other")
+    ok(etcd, "auth/enable")
+    etcd.signal(0, signal.SIGTERM)
+    ca, cert, key = clusters.SecureNezha.certificate(nezha, "members/all")
+    command = [part.replace("client-urls=http:", "client-urls=https:") for part in etcd.command(0)]
+    etcd.command = lambda _: [*command, f"--trusted-ca-file={ca}", f"--cert-file={cert}", f"--key-file={key}"]
+    etcd.execute(0)
+    source = ["import", "--source", f"https://{etcd.endpoint(0)}", "--source-cacert", ca, "--source-cert", cert, "--source-key", key]
+    kvctl(nezha, *source, code=14, text="--source-user")
+    for user, password, code in [("root", "wrong", 14), ("ann", "her", 14), ("root", "old", 0)]:
+        kvctl(nezha, *source, "--source-user", user, code=code, KVCTL_SOURCE_PASSWORD=password)
+    source = ["import", "--source", nezha.endpoint(0), "--source-user=root"]
+    kvctl(secured, *source, code=14, KVCTL_SOURCE_PASSWORD="old")
+    kvctl(secured, *source, "--user=root", KVCTL_SOURCE_PASSWORD="old", KVCTL_PASSWORD="new")
+    for target in (nezha, secured):
+        kvctl(target, "get", "a/1", code=14)
+        for user, password, key, code in [("ann", "her", "a/1", 0), ("ann", "her", "marker", 14), ("root", "old", "marker", 0)]:
+            kvctl(target, "get", key, "--user", user, code=code, KVCTL_PASSWORD=password)
 
 
-def faults():
+@pytest.mark.drawn
+def test_faults(start, etcd):
     """An import survives the loss of its leader, a Raft snapshot and a restart of all members. Leases expire only after it."""
-    with start((Etcd, find_etcd()), (Nezha, OPTIONS.kvd, 3)) as (etcd, nezha):
-        fill(etcd, 12_000, "x" * 1000)
-        expected, leader, ttl = rows(etcd), nezha.leader(), 8
+    nezha = start(Nezha, 3)
+    fill(etcd, 12_000, "x" * 1000)
+    expected, leader, ttl = rows(etcd), nezha.leader(), 8
 
-        def kill_leader():
-            clusters.wait_for("the import", lambda: is_importing(nezha), interval=0.01)
-            nezha.signal(leader, signal.SIGKILL)
+    def kill_leader():
+        wait_for("the import", lambda: is_importing(nezha), interval=0.01)
+        nezha.signal(leader, signal.SIGKILL)
 
-        def refuses_reads(node):
-            nezha.connection = nezha.connect(node, TIMEOUT)
-            clusters.wait_for(f"n{node + 1} to refuse reads", lambda: is_importing(nezha, body=ALL))
+    def refuses_reads(node):
+        nezha.connection = nezha.connect(node, TIMEOUT)
+        wait_for(f"n{node + 1} to refuse reads", lambda: is_importing(nezha, body=ALL))
 
-        def purge(node):
-            applied = nezha.statuses([node])[node]["raftAppliedIndex"]
-            return spawn(nezha.endpoints([node]), "purge", "--index", applied).wait() == 0
+    def purge(node):
+        applied = nezha.statuses([node])[node]["raftAppliedIndex"]
+        return spawn(nezha.endpoints([node]), "purge", "--index", applied).wait() == 0
 
-        with paused_import(etcd, nezha, -signal.SIGKILL, during_copy=kill_leader) as process:
-            process.kill()
-        for node in set(nezha.nodes) - {leader}:
-            clusters.wait_for("a purge", lambda: purge(node))
-        nezha.execute(leader)
-        refuses_reads(leader)
-        assert "installed a snapshot" in (nezha.directory / f"n{leader + 1}.log").read_text()
-        for node in nezha.nodes:
-            nezha.signal(node, signal.SIGKILL)
-        for node in nezha.nodes:
-            nezha.execute(node)
-        for node in nezha.nodes:
-            refuses_reads(node)
+    with paused_import(etcd, nezha, -signal.SIGKILL, during_copy=kill_leader) as process:
+        process.kill()
+    for node in set(nezha.nodes) - {leader}:
+        wait_for("a purge", lambda: purge(node))
+    nezha.execute(leader)
+    refuses_reads(leader)
+    assert "installed a snapshot" in (nezha.directory / f"n{leader + 1}.log").read_text()
+    for node in nezha.nodes:
+        nezha.signal(node, signal.SIGKILL)
+    for node in nezha.nodes:
+        nezha.execute(node)
+    for node in nezha.nodes:
+        refuses_reads(node)
 
-        ok(etcd, "lease/grant", ID=7, TTL=ttl)
-        ok(etcd, "kv/put", key="short", lease=7)
-        command = [find_etcd().with_name("etcdctl"), "--endpoints", etcd.endpoint(0), "lease", "keep-alive", "7"]
-        renewer = subprocess.Popen(command, stdout=subprocess.DEVNULL, preexec_fn=clusters.die_with_parent)
-        with paused_import(etcd, nezha, text='"expired_leases": 0'):
-            # A new leader loads the lease.
-            leader = clusters.Cluster.leader(nezha)
-            nezha.signal(leader, signal.SIGTERM)
-            nezha.execute(leader)
-            time.sleep(ttl + 2)
-            resumed = time.monotonic()
-        renewer.kill()
-        nezha.use(leader)
-        clusters.wait_for("the end of the lease", lambda: nezha.call("lease/timetolive", {"ID": 7}).get("TTL") == "-1")
-        assert time.monotonic() - resumed >= ttl
-        for node in nezha.nodes:
-            nezha.use(node)
-            expect(rows(nezha), expected)
-        clusters.wait_for("equal replicas", lambda: spawn(nezha.endpoints(), "check", "replicas").wait() == 0)
+    ok(etcd, "lease/grant", ID=7, TTL=ttl)
+    ok(etcd, "kv/put", key="short", lease=7)
+    command = [etcd_tool("etcdctl"), "--endpoints", etcd.endpoint(0), "lease", "keep-alive", "7"]
+    renewer = subprocess.Popen(command, stdout=subprocess.DEVNULL, preexec_fn=clusters.die_with_parent)
+    with paused_import(etcd, nezha, text='"expired_leases": 0'):
+        # A new leader loads the lease.
+        leader = clusters.Cluster.leader(nezha)
         nezha.signal(leader, signal.SIGTERM)
-        subprocess.run([OPTIONS.kvd, "check", nezha.data_dir(leader)], check=True, stdout=subprocess.DEVNULL)
-
-
-if __name__ == "__main__":
-    CASES = {case.__name__: case for case in (changes, files, full_lease, users, faults)}
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("cases", nargs="*", default=list(CASES), help="[default: %(default)s]")
-    parser.add_argument("--kvd", default=ROOT / "target/release/kvd", help="program of Nezha [default: %(default)s]")
-    parser.add_argument("--kvctl", default=ROOT / "target/release/kvctl", help="its client [default: %(default)s]")
-    OPTIONS = parser.parse_args()
-    for name in OPTIONS.cases:
-        began = time.monotonic()
-        CASES[name]()
-        print(f"kvctl import, {name}: passed in {time.monotonic() - began:.1f} s")
+        nezha.execute(leader)
+        time.sleep(ttl + 2)
+        resumed = time.monotonic()
+    renewer.kill()
+    nezha.use(leader)
+    wait_for("the end of the lease", lambda: nezha.call("lease/timetolive", {"ID": 7}).get("TTL") == "-1")
+    assert time.monotonic() - resumed >= ttl
+    for node in nezha.nodes:
+        nezha.use(node)
+        assert rows(nezha) == expected
+    wait_for("equal replicas", lambda: spawn(nezha.endpoints(), "check", "replicas").wait() == 0)
+    nezha.signal(leader, signal.SIGTERM)
+    subprocess.run([KVD, "check", nezha.data_dir(leader)], check=True, stdout=subprocess.DEVNULL)

@@ -1,45 +1,30 @@
-#!/usr/bin/env python3
 """Changes members with etcd's tools and flags, and mixes members of kvd and etcd.
 
-Runs the named scenarios, or else all. With --control, the scenarios that start with `habit` run on a real etcd.
+The tests of habits also pass with --control.
 """
 
-import argparse
 import contextlib
 import json
-import os
 import pathlib
 import re
 import shutil
 import signal
 import ssl
 import subprocess
-import sys
 import tempfile
 import time
 import urllib.error
 import urllib.request
 
-sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
+import pytest
 
-from servers import MEMORY, ROOT, TIMEOUT, clusters, find_etcd
+import clusters
+from clusters import wait_for
+from e2e.support import KVCTL, KVD, MEMORY, TIMEOUT, etcd_tool, find_etcd, run
 
-BIN = pathlib.Path(os.environ.get("NEZHA_BIN_DIR", ROOT / "target/release"))
-ETCD = find_etcd()
-ETCDCTL = ETCD.with_name("etcdctl")
 EXIT_REFUSED = 13
 # Errors of calls without an effect. etcd is unhealthy for 5 s after the start of a member.
 TRANSIENT = re.compile("unhealthy cluster|no leader")
-wait_for = clusters.wait_for
-
-
-def expect(found, expected):
-    if found != expected:
-        raise clusters.Failed(f"expected {expected}, found {found}")
-
-
-def run(*command):
-    return subprocess.run(command, capture_output=True, text=True, timeout=2 * TIMEOUT)
 
 
 class Member:
@@ -88,17 +73,19 @@ class Member:
 
         return wait_for(f"member {what}", attempt)
 
-    def etcdctl(self, *arguments, program=ETCDCTL):
+    def etcdctl(self, *arguments, program=None):
+        options = [f"--endpoints={self.client}", "--command-timeout=60s", "--dial-timeout=60s", *self.cluster.options]
+
         def attempt():
-            done = run(program, f"--endpoints={self.client}", "--command-timeout=60s", "--dial-timeout=60s", *self.cluster.options, *arguments)
+            done = run(program or etcd_tool("etcdctl"), *options, *arguments, check=False)
             return not (done.returncode and TRANSIENT.search(done.stderr)) and done
 
         done = wait_for(f"etcdctl {arguments}", attempt)
-        expect(done.returncode and done.stderr, 0)
+        assert done.returncode == 0, done.stderr
         return done.stdout
 
     def kvctl(self, *arguments):
-        return run(BIN / "kvctl", f"--endpoints={self.client}", *arguments)
+        return run(KVCTL, f"--endpoints={self.client}", *arguments, check=False)
 
     def listed(self, other):
         """Returns the entry of `other` in the local list of this member."""
@@ -108,7 +95,7 @@ class Member:
     def id_of(self, other):
         return f"{int(self.listed(other)['ID']):x}"
 
-    def add(self, new, *options, program=ETCDCTL):
+    def add(self, new, *options, program=None):
         """Adds `new` through this member, and gives it the printed variables. Returns its id."""
         printed = self.etcdctl("member", "add", new.name, f"--peer-urls={new.peer}", *options, program=program)
         new.variables = dict(re.findall(r'^(ETCD_\w+)="(.*)"$', printed, re.M))
@@ -136,7 +123,7 @@ class Cluster:
         # Flags of the servers, options of etcdctl, and settings of JSON calls.
         self.flags, self.options, self.headers, self.context = [], [], {}, None
         if tls:
-            run(BIN / "kvd", "certs", f"--dir={directory}", "all=127.0.0.1").check_returncode()
+            run(KVD, "certs", f"--dir={directory}", "all=127.0.0.1")
             ca, cert, key = (directory / name for name in ("ca.pem", "members/all.pem", "members/all-key.pem"))
             self.flags = [f"--cert-file={cert}", f"--key-file={key}", f"--peer-cert-file={cert}", f"--peer-key-file={key}"]
             self.flags += [f"--peer-trusted-ca-file={ca}", "--peer-client-cert-auth"]
@@ -176,6 +163,13 @@ def started(program, size, tls=False, **variables):
         finally:
             for member in cluster.members:
                 member.kill()
+
+
+@pytest.fixture
+def program(tested, scratch):
+    """The tested program, under the name etcd."""
+    (scratch / "etcd").symlink_to(tested.program())
+    return scratch / "etcd"
 
 
 def responses(program):
@@ -218,24 +212,26 @@ def responses(program):
             change("remove", ID=added)
             change("remove", ID=added)
         other.kill()
-        if program == ETCD:
+        if program == find_etcd():
             follower.wait_log(f'became inactive (message send to peer failed)","peer-id":"{follower.id_of(other)}')
         record("remove without a majority", follower.call("cluster/member/remove", ID=leader_id))
         return results
 
 
-def comparison(program):
-    pairs = zip(responses(ETCD), responses(program), strict=True)
-    expect([f"etcd: {etcd}, Nezha: {nezha}" for etcd, nezha in pairs if etcd != nezha], [])
+@pytest.mark.drawn
+def test_comparison(program):
+    pairs = zip(responses(find_etcd()), responses(program), strict=True)
+    assert [f"etcd: {etcd}, Nezha: {nezha}" for etcd, nezha in pairs if etcd != nezha] == []
 
 
-def habit_replace(program):
+@pytest.mark.drawn
+def test_habit_replace(program):
     """Replaces a dead member through a follower, with authentication and etcdctl 3.4. Then removes the leader."""
     with started(program, 3) as cluster:
         leader, follower, dead = cluster.by_role()
         for command in "put kept 1", "user add root:password", "user grant-role root root", "auth enable":
             follower.etcdctl(*command.split())
-        expect(follower.change("add", peerURLs=[cluster.new_url()]).get("message"), "etcdserver: user name is empty")
+        assert follower.change("add", peerURLs=[cluster.new_url()]).get("message") == "etcdserver: user name is empty"
         cluster.options.append("--user=root:password")
 
         def login():
@@ -247,7 +243,7 @@ def habit_replace(program):
         # Each removal replaces the key of tokens.
         login()
         added = follower.add(dead, program="etcdctl")
-        expect(follower.listed(dead), {"ID": added, "peerURLs": [dead.peer]})
+        assert follower.listed(dead) == {"ID": added, "peerURLs": [dead.peer]}
         dead.start()
         follower.wait_listed(dead, added)
         dead.wait_writes()
@@ -257,11 +253,12 @@ def habit_replace(program):
         wait_for("two new keys", lambda: sum(each.log.read_text().count("replaced the key") for each in cluster.members) >= 2)
         login()
         follower.wait_writes()
-        expect(follower.listed(leader), {})
-        expect(follower.etcdctl("get", "kept"), "kept\n1\n")
+        assert follower.listed(leader) == {}
+        assert follower.etcdctl("get", "kept") == "kept\n1\n"
 
 
-def habit_kubeadm(program):
+@pytest.mark.drawn
+def test_habit_kubeadm(program):
     """Makes the calls of `kubeadm join` and `kubeadm reset`, with TLS."""
     with started(program, 1, tls=True) as cluster:
         first, second = cluster.members[0], cluster.new_member()
@@ -280,12 +277,13 @@ def habit_kubeadm(program):
         leader.etcdctl("member", "remove", leader.id_of(leader))
         leader.process.wait(TIMEOUT)
         last.wait_writes()
-        expect(last.etcdctl("get", "kept"), "kept\n1\n")
+        assert last.etcdctl("get", "kept") == "kept\n1\n"
         refusal = last.change("remove", ID=last.listed(last)["ID"])
-        expect(refusal.get("message"), "etcdserver: re-configuration failed due to not enough started members")
+        assert refusal.get("message") == "etcdserver: re-configuration failed due to not enough started members"
 
 
-def update(program):
+@pytest.mark.drawn
+def test_update(program):
     """The cluster works between an update and the move, and after one member or all members have moved."""
     with started(program, 3) as cluster:
         leader, follower, _ = cluster.by_role()
@@ -293,7 +291,7 @@ def update(program):
             for member in moving:
                 member_id, member.peer = follower.id_of(member), cluster.new_url()
                 follower.etcdctl("member", "update", member_id, f"--peer-urls={member.peer}")
-                expect(follower.id_of(member), member_id)
+                assert follower.id_of(member) == member_id
             for member in cluster.members:
                 member.wait_writes()
             for member in moving:
@@ -305,24 +303,25 @@ def update(program):
                 wait_for("the new address in Raft", lambda: member.peer.removeprefix("http://") in follower.kvctl("member", "list").stdout)
 
 
-def unstarted(program):
+@pytest.mark.drawn
+def test_unstarted(program):
     """Unstarted members cost neither the majority nor disk space, and block no join."""
     with started(program, 1, KVD_LOG_SEGMENT_BYTES="1MiB") as cluster:
         first, second = cluster.members[0], cluster.new_member()
         ids = [first.change("add", peerURLs=[f"http://127.0.0.1:{port}"])["member"]["ID"] for port in range(1, 8)]
         ids.append(first.add(second))
-        expect(first.change("add", peerURLs=["http://127.0.0.1:9"]).get("message"), "etcdserver: too many learner members in cluster")
+        assert first.change("add", peerURLs=["http://127.0.0.1:9"]).get("message") == "etcdserver: too many learner members in cluster"
 
         def status():
             return json.loads(first.kvctl("status", "-w", "json").stdout)
 
         for _ in range(8):
-            expect(first.call("kv/put", key="Yg==", value="AAAA" * 200_000).get("message"), None)
+            assert first.call("kv/put", key="Yg==", value="AAAA" * 200_000).get("message") is None
         first.kvctl("gc", "run").check_returncode()
         wait_for("a purge of the log", lambda: status()["members"][0]["purged_index"] > 0)
         report = status()
-        expect((report["available"], report["healthy"]), (True, False))
-        expect([(problem["kind"], problem["member"]) for problem in report["problems"] if problem["kind"] != "warning"], [("unstarted", each) for each in ids])
+        assert (report["available"], report["healthy"]) == (True, False)
+        assert [(problem["kind"], problem["member"]) for problem in report["problems"] if problem["kind"] != "warning"] == [("unstarted", each) for each in ids]
         wait_for("the status page", lambda: first.request("/ui").count("Not started") == len(ids))
         for command in "check replicas", "clients", f"member remove {ids[0]}":
             first.kvctl(*command.split()).check_returncode()
@@ -336,7 +335,9 @@ def unstarted(program):
         second.wait_writes()
 
 
-def promotion(program, **variables):
+@pytest.mark.drawn
+@pytest.mark.parametrize("variables", [{}, {"KVD_AUTO_MEMBERSHIP": "true"}], ids=["manual", "automatic"])
+def test_promotion(program, variables):
     """A later leader promotes a new voter, but not a requested learner."""
     with started(program, 3, **variables) as cluster:
         leader, follower, other = cluster.by_role()
@@ -354,27 +355,25 @@ def promotion(program, **variables):
             leader.wipe()
             leader.start()
             wait_for("the replacement", lambda: (new := follower.listed(leader)) and new["ID"] != old_id and "isLearner" not in new)
-        expect(follower.listed(learner).get("isLearner"), True)
+        assert follower.listed(learner).get("isLearner") is True
         other.etcdctl("member", "promote", follower.id_of(learner))
         follower.wait_listed(learner, learner_id)
 
 
-def auto_membership(program):
-    promotion(program, KVD_AUTO_MEMBERSHIP="true")
-
-
-def mixed(program, tls=False):
+@pytest.mark.drawn
+@pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
+def test_mixed(program, tls):
     """kvd does not become a member of etcd, and etcd does not disturb a cluster of kvd."""
 
     def expect_refusal(*members):
         for member in members:
             member.start(program)
         for member in members:
-            expect(member.process.wait(TIMEOUT), EXIT_REFUSED)
+            assert member.process.wait(TIMEOUT) == EXIT_REFUSED
             member.wait_log("`kvctl import`: see docs/migration.md")
-            expect((member.data / "IDENTITY").exists(), False)
+            assert (member.data / "IDENTITY").exists() is False
 
-    with started(ETCD, 3, tls) as cluster:
+    with started(find_etcd(), 3, tls) as cluster:
         first, second, third = cluster.members
         added = cluster.new_member()
         third.add(added, "--learner")
@@ -392,44 +391,21 @@ def mixed(program, tls=False):
         time.sleep(1)
         third.process.send_signal(signal.SIGCONT)
         first.wait_log("not creating a cluster until kvd is restarted")
-        expect(((first.data / "IDENTITY").exists(), third.process.poll()), (False, None))
+        assert ((first.data / "IDENTITY").exists(), third.process.poll()) == (False, None)
 
     with started(program, 1, tls) as cluster:
         first, added = cluster.members[0], cluster.new_member()
         # Otherwise a call of etcd stops a cluster that is as new as this one.
         (first.data / "ETCD").unlink()
         member_id = first.add(added)
-        added.start(ETCD)
-        expect(added.process.wait(TIMEOUT) != 0, True)
+        added.start(find_etcd())
+        assert added.process.wait(TIMEOUT) != 0
         first.wait_log("docs/migration.md")
         added.wipe()
         added.variables["ETCD_INITIAL_CLUSTER_STATE"] = "new"
-        added.start(ETCD)
+        added.start(find_etcd())
         first.kill()
         first.start()
         first.wait_log(added.peer)
         first.wait_writes()
-        expect(first.listed(added), {"ID": member_id, "peerURLs": [added.peer]})
-
-
-def mixed_tls(program):
-    mixed(program, tls=True)
-
-
-def main():
-    scenarios = [comparison, habit_replace, habit_kubeadm, update, unstarted, promotion, auto_membership, mixed, mixed_tls]
-    scenarios = {scenario.__name__: scenario for scenario in scenarios}
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("names", nargs="*", metavar="SCENARIO", help=", ".join(scenarios))
-    parser.add_argument("--control", action="store_true")
-    options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as directory:
-        program = pathlib.Path(directory, "etcd")
-        program.symlink_to((BIN / "kvd").resolve())
-        for name in options.names or scenarios:
-            scenarios[name](ETCD if options.control and name.startswith("habit") else program)
-            clusters.say(f"{name}: ok")
-
-
-if __name__ == "__main__":
-    clusters.run_script(main)
+        assert first.listed(added) == {"ID": member_id, "peerURLs": [added.peer]}

@@ -1,20 +1,19 @@
-#!/usr/bin/env python3
 """Tests `Maintenance.Snapshot` with many keys, stalled clients, a full disk, a lagging follower, and without a majority."""
 
 import base64
 import contextlib
 import hashlib
 import json
-import os
 import pathlib
 import random
 import signal
-import sys
 
-sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
+import pytest
 
-from conversions import BIN, QuickEtcd, call, expect, expect_state, put_many, save, state
-from servers import TIMEOUT, Nezha, Stream, clusters, find_etcd, start
+from clusters import wait_for
+from e2e.migration.stores import QuickEtcd, call, expect_state, put_many, save, state
+from e2e.servers import Nezha, Stream
+from e2e.support import IS_COMPLETE, TIMEOUT
 
 PATH = "maintenance/snapshot"
 
@@ -38,68 +37,65 @@ def stalled_client(nezha):
 def check_messages(nezha):
     *parts, last = [message["result"] for message in call(nezha, PATH)["messages"]]
     blobs = [base64.b64decode(part["blob"]) for part in parts]
-    expect(base64.b64decode(last["blob"]), hashlib.sha256(b"".join(blobs)).digest())
+    assert base64.b64decode(last["blob"]) == hashlib.sha256(b"".join(blobs)).digest()
     for number, part in enumerate([*parts, last]):
-        expect(int(part.get("remaining_bytes", 0)), sum(map(len, blobs[number + 1 :])))
-        expect((part["version"], int(part["header"]["revision"])), ("3.5.0", nezha.known["now"]))
+        assert int(part.get("remaining_bytes", 0)) == sum(map(len, blobs[number + 1 :]))
+        assert (part["version"], int(part["header"]["revision"])) == ("3.5.0", nezha.known["now"])
 
 
-def one_member():
-    with start((QuickEtcd, find_etcd()), (Nezha, BIN / "kvd")) as (etcd, nezha):
-        file = nezha.directory / "snapshot.db"
-        save(nezha, file)
-        etcd.restart(file)
-        expect((state(etcd), etcd.known["now"]), ({"auth": False}, 1))
+@pytest.mark.drawn
+def test_one_member(start, nezha):
+    etcd = start(QuickEtcd)
+    file = nezha.directory / "snapshot.db"
+    save(nezha, file)
+    etcd.restart(file)
+    assert (state(etcd), etcd.known["now"]) == ({"auth": False}, 1)
 
-        # The keys need several sorted runs, and the file exceeds the buffers of a connection.
-        put_many(nezha, [f"{n:05000}" for n in random.Random(1).sample(range(2000), 2000)], b"v" * 200)
-        call(nezha, "kv/put", key="large", value="x" * (5 << 20))
-        check_messages(nezha)
-        streams = [stalled_client(nezha) for _ in range(3)]
-        assert temporary_files(nezha) > 0
-        call(nezha, "kv/put", key="later")
-        save(nezha, file)
-        etcd.restart(file)
-        expect_state(etcd, state(nezha))
-        for stream in streams:
-            stream.close()
-        clusters.wait_for("the end of the snapshots of closed connections", lambda: temporary_files(nezha) == 0, 20)
-        if os.environ.get("NEZHA_TEST_ALL"):
-            with contextlib.closing(stalled_client(nezha)):
-                clusters.wait_for("the end of a stalled snapshot", lambda: temporary_files(nezha) == 0)
-
+    # The keys need several sorted runs, and the file exceeds the buffers of a connection.
+    put_many(nezha, [f"{n:05000}" for n in random.Random(1).sample(range(2000), 2000)], b"v" * 200)
+    call(nezha, "kv/put", key="large", value="x" * (5 << 20))
+    check_messages(nezha)
+    streams = [stalled_client(nezha) for _ in range(3)]
+    assert temporary_files(nezha) > 0
+    call(nezha, "kv/put", key="later")
+    save(nezha, file)
+    etcd.restart(file)
+    expect_state(etcd, state(nezha))
+    for stream in streams:
+        stream.close()
+    wait_for("the end of the snapshots of closed connections", lambda: temporary_files(nezha) == 0, 20)
+    if IS_COMPLETE:
         with contextlib.closing(stalled_client(nezha)):
-            nezha.signal(0, signal.SIGTERM)
-        expect(nezha.processes[0].returncode, 0)
-        nezha.options = ["--disk-reserve-bytes=1000TiB"]
-        nezha.execute(0)
-        clusters.wait_for("the error of a full disk", lambda: "sorting the keys needs" in str(nezha.call(PATH, {})))
+            wait_for("the end of a stalled snapshot", lambda: temporary_files(nezha) == 0)
+
+    with contextlib.closing(stalled_client(nezha)):
+        nezha.signal(0, signal.SIGTERM)
+    assert nezha.processes[0].returncode == 0
+    nezha.options = ["--disk-reserve-bytes=1000TiB"]
+    nezha.execute(0)
+    wait_for("the error of a full disk", lambda: "sorting the keys needs" in str(nezha.call(PATH, {})))
 
 
-def three_members():
-    with start((Nezha, BIN / "kvd", 3)) as (nezha,):
-        file, leader = nezha.directory / "snapshot.db", nezha.leader()
-        follower = (leader + 1) % 3
-        nezha.signal(follower, signal.SIGSTOP)
-        put_many(nezha, [str(n) for n in range(2000)], b"v" * 2000)
-        # The request is waiting when the follower continues.
-        with contextlib.closing(Stream(nezha.client_ports[follower], PATH, "{}")) as stream:
-            nezha.signal(follower, signal.SIGCONT)
-            first = json.loads(stream.next())
-        # A follower that needs too long refuses the call.
-        assert "request timed out" in str(first) or int(first["result"]["header"]["revision"]) >= nezha.known["now"]
+@pytest.mark.drawn
+def test_three_members(start):
+    nezha = start(Nezha, 3)
+    file, leader = nezha.directory / "snapshot.db", nezha.leader()
+    follower = (leader + 1) % 3
+    nezha.signal(follower, signal.SIGSTOP)
+    put_many(nezha, [str(n) for n in range(2000)], b"v" * 2000)
+    # The request is waiting when the follower continues.
+    with contextlib.closing(Stream(nezha.client_ports[follower], PATH, "{}")) as stream:
+        nezha.signal(follower, signal.SIGCONT)
+        first = json.loads(stream.next())
+    # A follower that needs too long refuses the call.
+    assert "request timed out" in str(first) or int(first["result"]["header"]["revision"]) >= nezha.known["now"]
 
-        nezha.use(follower, TIMEOUT)
-        for node in set(nezha.nodes) - {follower}:
-            nezha.signal(node, signal.SIGKILL)
-        expect(save(nezha, file)["totalKey"] >= 2000, True)
-        assert "may lack the latest writes" in (nezha.directory / f"n{follower + 1}.log").read_text()
-        if os.environ.get("NEZHA_TEST_ALL"):
-            nezha.signal(follower, signal.SIGKILL)
-            nezha.execute(follower)
-            clusters.wait_for("the error of a restarted member", lambda: "no leader since the start" in str(nezha.call(PATH, {})))
-
-
-if __name__ == "__main__":
-    clusters.run_script(one_member)
-    clusters.run_script(three_members)
+    nezha.use(follower, TIMEOUT)
+    for node in set(nezha.nodes) - {follower}:
+        nezha.signal(node, signal.SIGKILL)
+    assert save(nezha, file)["totalKey"] >= 2000
+    assert "may lack the latest writes" in (nezha.directory / f"n{follower + 1}.log").read_text()
+    if IS_COMPLETE:
+        nezha.signal(follower, signal.SIGKILL)
+        nezha.execute(follower)
+        wait_for("the error of a restarted member", lambda: "no leader since the start" in str(nezha.call(PATH, {})))

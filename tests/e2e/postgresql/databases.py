@@ -11,9 +11,9 @@ import subprocess
 import time
 import urllib.request
 
-import clients
+from clusters import ROOT
+from e2e.postgresql import clients
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
 PATRONI = ROOT / "target/patroni/bin"
 NODES = ["pg1", "pg2", "pg3"]
 PORTS = {node: 5441 + index for index, node in enumerate(NODES)}

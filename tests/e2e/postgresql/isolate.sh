@@ -5,5 +5,5 @@ set -euo pipefail
 
 # PostgreSQL refuses to run as root. The capabilities let its user read this repository, and cut off a node.
 capabilities=+dac_override,+net_admin,+setgid
-exec "$(dirname "$0")/../isolate.sh" nice -n -5 setpriv --reuid postgres --regid postgres --clear-groups \
+exec "$(dirname "$0")/../../isolate.sh" nice -n -5 setpriv --reuid postgres --regid postgres --clear-groups \
     --securebits +no_setuid_fixup --inh-caps $capabilities --ambient-caps $capabilities "$@"

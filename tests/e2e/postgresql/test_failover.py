@@ -1,31 +1,27 @@
-#!/usr/bin/env python3
-"""Runs three PostgreSQL servers under Patroni on three members of Nezha, and injects one fault. Needs root.
+"""Runs three PostgreSQL servers under Patroni on three members of Nezha, and injects faults. Needs isolate.sh.
 
 On Nezha, Patroni uses TLS, and logs in as a user that has only its own prefix.
 
 A case passes if PostgreSQL accepts writes again, no two servers were primaries at the same time, both replicas follow again,
-and no server lacks an acknowledged row. The check `log` passes if the store refused no call, no watches ended early, and
-Patroni logged no unexpected error about the store. NEZHA_SEED selects the case; the default is random.
+and no server lacks an acknowledged row. The last test passes if the store refused no call, no watches ended early, and
+Patroni logged no unexpected error about the store.
 """
 
-import argparse
 import itertools
 import os
 import pathlib
-import random
 import shutil
 import signal
-import sys
 import tempfile
 import time
 
-from clients import Clients, query
-from databases import NODES, PORTS, ROOT, TIMES, Databases
-
-sys.path.append(str(ROOT / "benches/suite"))
+import pytest
 
 import clusters
-from clusters import Failed
+from clusters import ROOT, Failed, wait_for
+from e2e.postgresql.clients import Clients, query
+from e2e.postgresql.databases import NODES, PORTS, TIMES, Databases
+from e2e.support import on_failure
 
 LOGS = ROOT / "target/test/postgresql"
 PASSWORD = "password of Patroni"
@@ -38,15 +34,7 @@ OUTAGE_MARGIN = 2 * TIMES["ttl"]
 
 def wait(what, condition):
     """Waits until `condition` returns a true value, and returns it."""
-    end, problem = time.monotonic() + PATIENCE, None
-    while time.monotonic() < end:
-        try:
-            if result := condition():
-                return result
-        except (OSError, ValueError, KeyError) as error:
-            problem = error
-        time.sleep(0.3)
-    raise Failed(f"timeout after {PATIENCE} s: {what}" + (f"; last error: {problem}" if problem else ""))
+    return wait_for(what, condition, PATIENCE, 0.3, errors=(ValueError, KeyError))
 
 
 class Store(clusters.Cluster):
@@ -72,7 +60,7 @@ class Etcd(Store, clusters.Etcd):
         return {}
 
 
-class Test:
+class Failover:
     def __init__(self, store, databases):
         self.store, self.databases = store, databases
         primary, _ = wait("PostgreSQL runs with two replicas", databases.roles)
@@ -158,13 +146,13 @@ class Test:
 
 # The function that injects and repairs the fault of each case, and the outage with etcd in seconds.
 CASES = {
-    "switchover": (Test.switchover, 2),
-    "primary-killed": (Test.primary_killed, 20),
-    "patroni-killed": (Test.patroni_killed, 1),
-    "primary-cut-off": (Test.primary_cut_off, 14),
-    "store-leader-killed": (Test.store_leader_killed, 1),
-    "store-majority-stopped": (Test.store_majority_stopped, 25),
-    "store-restarted": (Test.store_restarted, 1),
+    "switchover": (Failover.switchover, 2),
+    "primary-killed": (Failover.primary_killed, 20),
+    "patroni-killed": (Failover.patroni_killed, 1),
+    "primary-cut-off": (Failover.primary_cut_off, 14),
+    "store-leader-killed": (Failover.store_leader_killed, 1),
+    "store-majority-stopped": (Failover.store_majority_stopped, 25),
+    "store-restarted": (Failover.store_restarted, 1),
 }
 
 
@@ -180,38 +168,22 @@ def save_logs(directory):
     print(f"complete logs: {LOGS}")
 
 
-def main():
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--server", default=ROOT / "target/release/kvd", help="kvd or etcd [default: %(default)s]")
-    parser.add_argument("--all", action="store_true", help="run all cases")
-    options = parser.parse_args()
-    if os.getppid() != 1 or os.geteuid() == 0:
-        isolate = ROOT / "tests/e2e/postgresql/isolate.sh"
-        os.execv(isolate, [isolate, sys.executable, "-B", *sys.argv])
-    names = [*CASES]
-    if not options.all:
-        seed = int(os.environ.get("NEZHA_SEED", random.randrange(1 << 32)))
-        names = [names[seed % len(names)]]
-        print(f"seed {seed}: {names[0]} (replay: NEZHA_SEED={seed} tests/e2e/postgresql/test_failover.py)", flush=True)
+@pytest.fixture(scope="module")
+def failover(request, tested):
+    """The fixture stops no processes: they end with their namespace."""
+    assert os.getppid() == 1 and os.geteuid() != 0, "run pytest inside tests/e2e/postgresql/isolate.sh"
     directory = pathlib.Path(tempfile.mkdtemp())
-    store = (Etcd if os.path.basename(options.server) == "etcd" else Nezha)(options.server, directory / "store")
-    name = "start"
-    # The test stops no processes: they end with their namespace.
-    try:
-        databases = Databases(directory, store.start().endpoints(), store.admit_patroni())
-        test = Test(store, databases)
-        for name in names:
-            print(f"passed  {name}: outage {test.run(name):.1f} s", flush=True)
-        name = "log"
-        if problems := [*itertools.islice(databases.log_problems(), 5)]:
-            raise Failed("\n".join(problems))
-        print("passed  log")
-    except (Failed, OSError) as error:
-        save_logs(directory)
-        print(f"FAILED  {name}: {error}")
-        return 1
-    return 0
+    store = {"etcd": Etcd, "nezha": Nezha}[tested.store](tested.program(), directory / "store")
+    with on_failure(request, lambda: save_logs(directory)):
+        yield Failover(store, Databases(directory, store.start().endpoints(), store.admit_patroni()))
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+@pytest.mark.drawn
+@pytest.mark.parametrize("name", CASES)
+def test_case(failover, name):
+    print(f"outage: {failover.run(name):.1f} s")
+
+
+def test_patroni_has_logged_no_problem(failover):
+    problems = [*itertools.islice(failover.databases.log_problems(), 5)]
+    assert not problems, "\n".join(problems)

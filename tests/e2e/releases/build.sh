@@ -2,7 +2,7 @@
 # Builds kvd and kvctl of the last release once, as they shipped, and prints their folder in ~/.cache/nezha.
 set -euo pipefail
 COMMIT=b4d755dc
-cd "$(dirname "$0")/../.."
+cd "$(dirname "$0")/../../.."
 folder=${XDG_CACHE_HOME:-$HOME/.cache}/nezha/release-$COMMIT
 
 if ! [ -d "$folder" ]; then

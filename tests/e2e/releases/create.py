@@ -1,5 +1,4 @@
-#!/usr/bin/env -S python3 -B
-"""Writes testdata/VERSION.tar.xz for check.py, with the programs in NEZHA_BIN_DIR (default: target/release). Takes six minutes.
+"""Writes testdata/VERSION.tar.xz for test_data.py, with the programs in NEZHA_BIN_DIR (default: target/release). Takes six minutes.
 
 The script fails if the data lacks a kind of file, of log request or of system row that the source code defines.
 """
@@ -14,8 +13,10 @@ import signal
 import subprocess
 import time
 
-from check import ARCHIVES, KVCTL, KVD, PASSWORD, Member, check_archive, dump, run, scratch_folder, version
-from servers import ROOT, Etcd, clusters, find_etcd, start
+from clusters import ROOT, run_script, wait_for
+from e2e.releases.archives import ARCHIVES, PASSWORD, Member, check_archive, dump, scratch_folder, version
+from e2e.servers import Etcd, started
+from e2e.support import KVCTL, KVD, run
 
 # The leader records the remaining time of leases every five minutes.
 CHECKPOINT_SECONDS = 305
@@ -25,7 +26,7 @@ OTHERS = "127.53.0.1"
 FILES = ["IDENTITY", "PEERS", "CURRENT", "log/*.log", "store-*/MARKS", "store-*/values/*", "store-*/index/*.sst"]
 # A transaction that fills a segment of the log, and stores almost nothing.
 FILLER = {"success": [{"request_put": {"key": "filler"}}], "failure": [{"request_put": {"key": "filler", "value": "f" * (1 << 20)}}]}
-# Only the upgrade of a cluster writes this request; mixed.py tests it.
+# Only the upgrade of a cluster writes this request; test_upgrade.py tests it.
 UNUSED_REQUESTS = {"RaiseFeatureLevel"}
 
 
@@ -67,7 +68,7 @@ def begin_import(member):
 
 
 def import_etcd(member):
-    with start((Etcd, find_etcd())) as [etcd]:
+    with started(Etcd) as etcd:
         etcd.call("lease/grant", {"ID": 1, "TTL": TTL})
         for value in ("first", "i" * 2000):
             put(etcd, "imported/large", value, 1)
@@ -139,7 +140,7 @@ def add_members(member, replica):
     join = [f"--join=127.0.0.1:{member.peer_ports[0]}", "--read-replica"]
     with background(KVD, "--name=n2", f"--data-dir={replica}", f"--listen-peer={peer}", f"--listen-client={client}", *join):
         health = [KVCTL, f"--endpoints={client}", "health", "--service"]
-        clusters.wait_for("the read replica", lambda: subprocess.run(health, capture_output=True).returncode == 0)
+        wait_for("the read replica", lambda: subprocess.run(health, capture_output=True).returncode == 0)
     [added] = member.state()["other_members"]
     member.ok("cluster/member/update", {"ID": added["ID"], "peerURLs": [f"http://{OTHERS}:1"]})
     for port, is_learner in ((2, False), (3, True)):
@@ -158,9 +159,9 @@ def write_all(root):
         # A restore of this chain applies all requests.
         chain, login = backups / "chain", {"KVCTL_USER": "root", "KVCTL_PASSWORD": PASSWORD}
         with background(KVCTL, f"--endpoints={member.endpoint(0)}", "backup", "run", chain, env=os.environ | login):
-            clusters.wait_for("the first snapshot", lambda: list(chain.glob("*/snapshot-*.nzb")))
+            wait_for("the first snapshot", lambda: list(chain.glob("*/snapshot-*.nzb")))
             write_log(member)
-            clusters.wait_for("the last write", lambda: list(chain.glob(f"*/log-*-{member.known['now']}-*.nzb")))
+            wait_for("the last write", lambda: list(chain.glob(f"*/log-*-{member.known['now']}-*.nzb")))
         assert len(list(chain.glob("*/snapshot-*.nzb"))) == 1
         member.kvctl("backup", "save", backups / "single")
         for name in ("chain", "single"):
@@ -217,4 +218,4 @@ def main():
 
 
 if __name__ == "__main__":
-    clusters.run_script(main)
+    run_script(main)

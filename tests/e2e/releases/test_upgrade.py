@@ -1,4 +1,3 @@
-#!/usr/bin/env python3
 """Checks that members and clients of the last release work with those of this build.
 
 Under the workloads of the fault harness, two of three members are upgraded and go back, and then all are upgraded. In the mixed
@@ -6,15 +5,14 @@ cluster each version leads, sends a snapshot to the other one, and is killed. Th
 """
 
 import json
-import os
 import pathlib
-import random
 import signal
 import subprocess
 
-from check import PROGRAMS, ROOT, clusters, run, scratch_folder
+import clusters
+from clusters import ROOT, say, wait_for
+from e2e.support import PROGRAMS, SEED, run
 
-SEED = int(os.environ.get("NEZHA_SEED", random.getrandbits(32)))
 # Number of revisions that the clients write between two changes of the cluster.
 REVISIONS = 500
 
@@ -34,14 +32,14 @@ class MixedCluster(clusters.Nezha):
         return [self.versions[node] / "kvd", *super().command(node)[1:]]
 
     def kvctl(self, *words, version=PROGRAMS, nodes=None):
-        return run(version / "kvctl", f"--endpoints={','.join(self.endpoints(nodes))}", "--timeout=60s", *words)
+        return run(version / "kvctl", f"--endpoints={','.join(self.endpoints(nodes))}", "--timeout=60s", *words).stdout
 
     def wait_writes(self, node):
         def revision():
             return int(self.statuses([node])[node]["header"]["revision"])
 
         goal = revision() + REVISIONS
-        clusters.wait_for(f"revision {goal} on n{node + 1}", lambda: revision() >= goal)
+        wait_for(f"revision {goal} on n{node + 1}", lambda: revision() >= goal)
 
     def rejoin(self, node):
         self.execute(node)
@@ -81,17 +79,16 @@ class MixedCluster(clusters.Nezha):
             self.kvctl("put", "step", f"{step} {version}", version=version)
             assert self.kvctl("get", "step", version=version) == f"{step} {version}"
             self.kvctl("check", "replicas", version=version)
-        clusters.say(f"{step}: {found['operations']} operations are linearizable, and the replicas are equal")
+        say(f"{step}: {found['operations']} operations are linearizable, and the replicas are equal")
 
     def has_highest_level(self):
         statuses = json.loads(self.kvctl("status", "-w", "json"))["members"]
         return all(status["feature_level"] == status["feature_level_max"] for status in statuses)
 
 
-def main():
+def test_a_mixed_cluster_serves_and_upgrades(scratch):
     release = pathlib.Path(subprocess.check_output([ROOT / "tests/e2e/releases/build.sh"], text=True).strip())
-    print(f"NEZHA_SEED={SEED}", flush=True)
-    with scratch_folder() as root, MixedCluster(release, root / "cluster") as cluster:
+    with MixedCluster(release, scratch / "cluster") as cluster:
         attend = [ROOT / "target/debug/nezha-jepsen", "attend", f"--members={cluster.members}", "--workload=mixed", f"--seed={SEED}"]
         with subprocess.Popen([*attend, "--rate=300"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as clients:
             cluster.wait_writes(0)
@@ -104,10 +101,6 @@ def main():
             cluster.install(release, [0, 1])
             cluster.check(clients, "back on the release")
             cluster.install(PROGRAMS, cluster.nodes)
-            clusters.wait_for("the feature level of this build", cluster.has_highest_level)
+            wait_for("the feature level of this build", cluster.has_highest_level)
             cluster.wait_writes(0)
             cluster.check(clients, "upgraded")
-
-
-if __name__ == "__main__":
-    clusters.run_script(main)

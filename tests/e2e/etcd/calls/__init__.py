@@ -3,8 +3,8 @@
 import functools
 import re
 
-from calls.auth import AUTH
-from servers import ROOT
+from clusters import ROOT
+from e2e.etcd.calls.auth import AUTH
 
 # The request messages of the calls.
 REQUESTS = {

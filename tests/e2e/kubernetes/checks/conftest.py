@@ -1,32 +1,24 @@
-#!/usr/bin/env python3
 """Runs a Kubernetes control plane on three members of Nezha or etcd, and checks what operators rely on.
 
-By default, the script runs the mandatory checks and a random selection of the others, in two minutes. NEZHA_SEED determines
-the selection. As root, it runs in its own network namespace and keeps all files in memory. Nezha runs with certificates
-and with authentication.
+The tests share one control plane. Nezha runs with certificates and with authentication. Inside tests/isolate.sh, all files
+are in memory. The marker `check` of a test has these arguments:
+
+seconds     estimated duration on two idle cores, for --seconds
+mandatory   whether --seconds always selects the test
+needs       an earlier test whose objects this test uses
 """
 
-import argparse
-import importlib
-import os
-import pathlib
 import random
-import subprocess
-import sys
 import tempfile
-import time
-import traceback
 
-sys.dont_write_bytecode = True
+import pytest
 
-from checks import CHECKS
-from client import ROOT, Failed, run_script
-from servers import Cluster, SecureNezha, install_kubernetes, raise_priority
+from clusters import ROOT
+from e2e.kubernetes.servers import Cluster, SecureNezha, install_kubernetes, raise_priority
+from e2e.support import SEED, on_failure
 
-# The modules in checks/, in the order in which they run.
+# The modules of this folder, in the order in which they run.
 GROUPS = ["start", "objects", "lists", "watches", "workloads", "overrides", "expiry", "restarts", "faults", "restore"]
-# Limit for the sum of the estimated durations of the selected checks.
-SELECTION_SECONDS = 115
 LOGS = ROOT / "target/test/kubernetes"
 APISERVER_OPTIONS = {
     "etcd_compaction_interval": "30s",
@@ -38,88 +30,47 @@ APISERVER_OPTIONS = {
 }
 
 
-def with_prerequisites(checks):
-    """Adds the checks that start the cluster or that the given ones need. Returns all of them in their order."""
-    needed = {check.needs for check in checks}
-    return [check for check in CHECKS if check in checks or check.function in needed or check.group == "start"]
+def group_of(item):
+    return item.path.stem.removeprefix("test_")
 
 
-def select(seed):
-    selected = with_prerequisites([check for check in CHECKS if check.mandatory])
-    for check in random.Random(seed).sample(CHECKS, len(CHECKS)):
-        extended = with_prerequisites([*selected, check])
-        if sum(each.seconds for each in extended) <= SELECTION_SECONDS:
-            selected = extended
-    return selected
+def marked(item):
+    return item.get_closest_marker("check").kwargs
 
 
-def run_checks(cluster, checks):
-    """Prints one line for each check, and returns the numbers of passed and failed checks."""
-    passed = failed = 0
-    for check in checks:
-        began = time.monotonic()
-        try:
-            result, details = "passed", check.function(cluster)
-            # Two members would hide the crash of the third.
-            cluster.store.statuses()
-            passed += 1
-        except Exception as error:
-            result, details = "FAILED", error if isinstance(error, Failed) else traceback.format_exc()
-            failed += 1
-        line = f"{result} {time.monotonic() - began:5.1f} s  {check.group}/{check.name}: {check.function.__doc__.splitlines()[0]}"
-        print(f"{line} [{details}]" if details else line, flush=True)
-        if failed and check.group == "start":
-            break
-    return passed, failed
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(config, items):
+    """Adds the prerequisites to the selected checks, and sorts them."""
+    checks = sorted((item for item in items if item.get_closest_marker("check")), key=lambda item: GROUPS.index(group_of(item)))
+
+    def with_prerequisites(selected):
+        needed = {marked(item).get("needs") for item in selected}
+        return [item for item in checks if item in selected or item.function in needed or selected and group_of(item) == "start"]
+
+    yield
+    selected = with_prerequisites([item for item in checks if item in items])
+    if limit := config.getoption("seconds"):
+        selected = with_prerequisites([item for item in checks if marked(item).get("mandatory")])
+        for item in random.Random(SEED).sample(checks, len(checks)):
+            extended = with_prerequisites([*selected, item])
+            if sum(marked(each)["seconds"] for each in extended) <= limit:
+                selected = extended
+    items[:] = [item for item in items if item not in checks] + selected
 
 
-def parse():
-    for group in GROUPS:
-        importlib.import_module(f"checks.{group}")
-    names = "".join(f"\n  {group:<11}{' '.join(check.name for check in CHECKS if check.group == group)}" for group in GROUPS)
-    parser = argparse.ArgumentParser(
-        description=__doc__, epilog=f"groups and checks:{names}", formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("--server", default=ROOT / "target/release/kvd", help="kvd, or etcd 3.5.13 or newer [default: %(default)s]")
-    choice = parser.add_mutually_exclusive_group()
-    choice.add_argument("--all", action="store_true", help="run all checks")
-    choice.add_argument("--only", metavar="NAME,...", help="run these groups or checks, and their prerequisites")
-    options = parser.parse_args()
-    options.only = set(options.only.split(",")) if options.only else set()
-    if unknown := options.only - {*GROUPS, *(check.name for check in CHECKS)}:
-        parser.error(f"unknown group or check {', '.join(sorted(unknown))}; --help lists them")
-    return options
-
-
-def choose(options):
-    if options.all:
-        return CHECKS
-    if options.only:
-        return with_prerequisites([check for check in CHECKS if options.only & {check.group, check.name}])
-    seed = int(os.environ.get("NEZHA_SEED", random.randrange(1 << 32)))
-    checks = select(seed)
-    print(f"seed {seed}: {len(checks)} of {len(CHECKS)} checks (replay: NEZHA_SEED={seed} tests/e2e/kubernetes/checks/conftest.py)", flush=True)
-    return checks
-
-
-def main():
-    options = parse()
+@pytest.fixture(scope="package")
+def control_plane(request, tested):
     install_kubernetes()
-    isolate = ROOT / "tests/isolate.sh"
-    # The checks also work without namespaces, on free ports.
-    if os.getppid() != 1 and subprocess.run([isolate, "true"], capture_output=True).returncode == 0:
-        os.execv(isolate, [isolate, sys.executable, *sys.argv])
-    checks = choose(options)
-    began = time.monotonic()
-    directory = pathlib.Path(tempfile.mkdtemp())
-    with Cluster(options.server, directory, SecureNezha, **APISERVER_OPTIONS) as cluster:
+    with Cluster(tested.program(), tempfile.mkdtemp(), SecureNezha, **APISERVER_OPTIONS) as cluster:
         cluster.store.join = raise_priority
-        passed, failed = run_checks(cluster, checks)
-        if failed:
-            cluster.save_logs(LOGS)
-    print(f"{passed} passed, {failed} failed, {len(checks) - passed - failed} not run, in {time.monotonic() - began:.0f} s")
-    sys.exit(1 if failed else 0)
+        with on_failure(request, lambda: cluster.save_logs(LOGS)):
+            yield cluster
 
 
-if __name__ == "__main__":
-    run_script(main)
+@pytest.fixture
+def cluster(request, control_plane):
+    yield control_plane
+    if request.session.testsfailed and group_of(request.node) == "start":
+        request.session.shouldfail = "the cluster has not started"
+    # Two members would hide the crash of the third.
+    control_plane.store.statuses()

@@ -2,12 +2,15 @@
 
 import time
 
-from checks import check
-from client import annotation, equal, expect, pod_template, version_of, versions, wait_for
+import pytest
+
+from clusters import wait_for
+from e2e.kubernetes.client import annotation, pod_template, version_of, versions
+from e2e.support import equal, expect
 
 
-@check(seconds=17)
-def events_expire(cluster):
+@pytest.mark.check(seconds=17)
+def test_events_expire(cluster):
     """Events are deleted after their TTL of 15 s, and not before."""
     api = cluster.api
     path = api.create_namespace("events") + "/events"
@@ -21,13 +24,14 @@ def events_expire(cluster):
     if is_in_time:
         equal(found, created, "Events after 10 s")
     wait_for("the expiry of the Events", lambda: not versions(api.get(path)), 30)
-    return None if is_in_time else "the machine was too slow to check for an early expiry"
+    if not is_in_time:
+        print("the machine was too slow to check for an early expiry")
 
 
 # The API server compacts the revision of `first_page` about 60 s after its start. Other checks use a part of
 # this time.
-@check(seconds=35)
-def compaction(cluster):
+@pytest.mark.check(seconds=35)
+def test_compaction(cluster):
     """After a compaction, an old resourceVersion fails with 410 Gone, and a new list and its watch succeed."""
     api = cluster.api
     path = api.create_namespace("compaction") + "/podtemplates"

@@ -5,10 +5,13 @@ import signal
 import threading
 import time
 
-from checks import check
-from checks.restarts import state
-from client import JSON, MERGE, NETWORK_ERRORS, STRATEGIC, Informer, annotation, config_map, deployment, equal_versions, expect
-from client import pod_template, short, version_of, versions, wait_for
+import pytest
+
+from clusters import NETWORK_ERRORS, short, wait_for
+from e2e.kubernetes.checks.test_restarts import state
+from e2e.kubernetes.client import JSON, MERGE, STRATEGIC, Informer, annotation, config_map, deployment, equal_versions, pod_template
+from e2e.kubernetes.client import version_of, versions
+from e2e.support import expect
 
 KINDS = {"configmaps": config_map, "podtemplates": pod_template}
 
@@ -109,8 +112,8 @@ class Writers:
         expect(low <= counter <= high, f"the counter is {counter} after {low} acknowledged of {high} attempted increments")
 
 
-@check(seconds=50)
-def kill_members(cluster):
+@pytest.mark.check(seconds=50)
+def test_kill_members(cluster):
     """Writes continue while members are killed and paused, and no acknowledged write is lost."""
     api, store = cluster.api, cluster.store
     path = api.create_namespace("faults")
@@ -145,11 +148,11 @@ def kill_members(cluster):
     writers.verify()
     times = sorted(writers.success_times)
     outage = max(after - before for before, after in itertools.pairwise(times))
-    return f"{len(times)} requests, {len(writers.unknown)} objects with an unknown outcome, longest outage {outage:.1f} s"
+    print(f"{len(times)} requests, {len(writers.unknown)} objects with an unknown outcome, longest outage {outage:.1f} s")
 
 
-@check(seconds=7, needs=kill_members)
-def caches_after_faults(cluster):
+@pytest.mark.check(seconds=7, needs=test_kill_members)
+def test_caches_after_faults(cluster):
     """The watches have missed no event during the faults, and the watch caches equal those of a new API server."""
     api, new = cluster.apis.values()
     for informer in cluster.informers:
@@ -160,4 +163,4 @@ def caches_after_faults(cluster):
     cluster.start_apiserver("b")
     wait_for("the same state", lambda: equal_versions(state(api, resourceVersion="0"), state(new), "the API servers"), 30)
     cluster.kill("apiserver-b")
-    return f"{sum(informer.lists - 1 for informer in cluster.informers)} repeated lists"
+    print(f"{sum(informer.lists - 1 for informer in cluster.informers)} repeated lists")

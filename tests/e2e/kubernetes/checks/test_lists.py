@@ -5,12 +5,14 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from checks import check
-from client import MERGE, annotation, config_map, equal, equal_versions, expect, pod_template, version_of, versions
+import pytest
+
+from e2e.kubernetes.client import MERGE, annotation, config_map, equal_versions, pod_template, version_of, versions
+from e2e.support import equal, expect
 
 
-@check(seconds=16)
-def many_objects(cluster):
+@pytest.mark.check(seconds=16)
+def test_many_objects(cluster):
     """16 clients create 5,000 ConfigMaps, and one list returns them all."""
     api = cluster.api
     path = api.create_namespace("many") + "/configmaps"
@@ -21,16 +23,16 @@ def many_objects(cluster):
     equal_versions(found, versions({"items": created}), "listed and acknowledged objects")
 
 
-@check(seconds=3)
-def pages_from_cache(cluster):
+@pytest.mark.check(seconds=3)
+def test_pages_from_cache(cluster):
     """All pages of a list from the watch cache show one state while objects change."""
-    return check_pages(cluster.api, cluster.api.create_namespace("pages-cache") + "/configmaps", config_map)
+    check_pages(cluster.api, cluster.api.create_namespace("pages-cache") + "/configmaps", config_map)
 
 
-@check(seconds=3)
-def pages_from_store(cluster):
+@pytest.mark.check(seconds=3)
+def test_pages_from_store(cluster):
     """All pages of a list from the store show one state while objects change."""
-    return check_pages(cluster.api, cluster.api.create_namespace("pages-store") + "/podtemplates", pod_template)
+    check_pages(cluster.api, cluster.api.create_namespace("pages-store") + "/podtemplates", pod_template)
 
 
 def read_pages(api, path):
@@ -76,11 +78,11 @@ def check_pages(api, path, make):
                 del expected[key]
     equal_versions(found, expected, "the pages and the watch")
     equal_versions(exact, expected, "a list at the version of the pages and the watch")
-    return f"{len(found)} objects, {len(events)} events"
+    print(f"{len(found)} objects, {len(events)} events")
 
 
-@check(seconds=4)
-def list_versions(cluster):
+@pytest.mark.check(seconds=4)
+def test_list_versions(cluster):
     """Lists respect an exact and a minimum resourceVersion, and reject a future one."""
     api = cluster.api
     namespace = api.create_namespace("versions")

@@ -3,12 +3,15 @@
 import json
 from concurrent.futures import ThreadPoolExecutor
 
-from checks import check
-from client import MERGE, config_map, equal, expect, version_of, wait_for
+import pytest
+
+from clusters import wait_for
+from e2e.kubernetes.client import MERGE, config_map, version_of
+from e2e.support import equal, expect
 
 
-@check(seconds=1)
-def lifecycle(cluster):
+@pytest.mark.check(seconds=1)
+def test_lifecycle(cluster):
     """A ConfigMap is created, read, updated, patched and deleted."""
     api = cluster.api
     path = api.create_namespace("lifecycle") + "/configmaps"
@@ -26,8 +29,8 @@ def lifecycle(cluster):
     expect(version_of(api.post(path, config_map("a"))) > version_of(third), "resourceVersion of the new object is not higher")
 
 
-@check(seconds=1)
-def conflicts(cluster):
+@pytest.mark.check(seconds=1)
+def test_conflicts(cluster):
     """An update or deletion with a stale resourceVersion is a conflict and changes nothing."""
     api = cluster.api
     path = api.create_namespace("conflicts") + "/configmaps"
@@ -40,8 +43,8 @@ def conflicts(cluster):
     equal(api.get(f"{path}/a"), new, "object")
 
 
-@check(seconds=1)
-def secrets(cluster):
+@pytest.mark.check(seconds=1)
+def test_secrets(cluster):
     """Secrets keep binary data, and immutable Secrets reject changes."""
     api = cluster.api
     path = api.create_namespace("secrets") + "/secrets"
@@ -50,8 +53,8 @@ def secrets(cluster):
     equal(api.call("PATCH", f"{path}/a", {"data": {"x": ""}}, MERGE)[0], 422, "status of a change")
 
 
-@check(seconds=10, mandatory=True)
-def large_objects(cluster):
+@pytest.mark.check(seconds=10, mandatory=True)
+def test_large_objects(cluster):
     """80 objects of 1 MB are stored, changed, listed and watched.
 
     The list comes from the watch cache. In `restart_apiserver`, the store returns all these objects in one response.
@@ -83,8 +86,8 @@ def resource_definition():
     return {"metadata": {"name": "things.example.com"}, "spec": spec}
 
 
-@check(seconds=4)
-def custom_resources(cluster):
+@pytest.mark.check(seconds=4)
+def test_custom_resources(cluster):
     """Custom resources have defaults, validation and a status, and are deleted with their definition."""
     api = cluster.api
     definitions = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions"
@@ -109,8 +112,8 @@ def custom_resources(cluster):
     equal(wait_for("the new resource", lambda: api.get(path))["items"], [], "objects after the definition was created again")
 
 
-@check(seconds=2)
-def use_kubectl(cluster):
+@pytest.mark.check(seconds=2)
+def test_use_kubectl(cluster):
     """kubectl applies, reads and deletes a manifest."""
     api = cluster.api
     path = api.create_namespace("kubectl")

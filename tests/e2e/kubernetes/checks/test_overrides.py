@@ -2,8 +2,10 @@
 
 import base64
 
-from checks import check
-from client import config_map, equal, equal_versions, key_of, version_of, versions
+import pytest
+
+from e2e.kubernetes.client import config_map, equal_versions, key_of, version_of, versions
+from e2e.support import equal
 
 NAMESPACE = "overrides"
 
@@ -19,8 +21,8 @@ def revisions(store, resource):
     return {key: int(pair["mod_revision"]) for key, pair in stored(store, resource).items()}
 
 
-@check(seconds=5, mandatory=True)
-def events_in_second_cluster(cluster):
+@pytest.mark.check(seconds=5, mandatory=True)
+def test_events_in_second_cluster(cluster):
     """With --etcd-servers-overrides, Events are only in a second cluster, and ConfigMaps only in the first.
 
     Only API server `b` has the option, so that the Events of all other checks stay in the cluster that has the faults.

@@ -1,9 +1,12 @@
 """Checks that start and kill API servers and controllers."""
 
-from checks import check
-from checks.objects import large_objects
-from client import METADATA, config_map, deployment, equal, equal_versions, expect, key_of, short, version_of, versions, wait_for
-from servers import ADDRESSES
+import pytest
+
+from clusters import short, wait_for
+from e2e.kubernetes.checks import test_objects
+from e2e.kubernetes.client import METADATA, config_map, deployment, equal_versions, key_of, version_of, versions
+from e2e.kubernetes.servers import ADDRESSES
+from e2e.support import equal, expect
 
 KINDS = [
     "/api/v1/configmaps",
@@ -37,8 +40,8 @@ def state(api, **query):
     return {(kind, *key): version for kind, listing in listings.items() for key, version in versions(listing).items()}
 
 
-@check(seconds=25)
-def second_apiserver(cluster):
+@pytest.mark.check(seconds=25)
+def test_second_apiserver(cluster):
     """Two API servers read each other's writes immediately, and have the same state."""
     first, second = cluster.apis.values()
     path = first.create_namespace("second") + "/configmaps"
@@ -60,8 +63,8 @@ def second_apiserver(cluster):
     wait_for("the expiry of the killed API server's address", lambda: addresses() == {ADDRESSES["a"]}, 60)
 
 
-@check(seconds=7, mandatory=True, needs=large_objects)
-def restart_apiserver(cluster):
+@pytest.mark.check(seconds=7, mandatory=True, needs=test_objects.test_large_objects)
+def test_restart_apiserver(cluster):
     """After SIGKILL, the API server reads the same state from the store, with all ConfigMaps in one response."""
     # The controller manager adds objects to each new namespace. It has processed all earlier namespaces after
     # this one.
@@ -74,8 +77,8 @@ def restart_apiserver(cluster):
     equal_versions(state(cluster.api), before, "the states before and after the restart")
 
 
-@check(seconds=20)
-def restart_controller_manager(cluster):
+@pytest.mark.check(seconds=20)
+def test_restart_controller_manager(cluster):
     """After SIGKILL of the controller manager, a new one acquires the lease and creates pods."""
     api = cluster.api
     api.create_namespace("takeover")

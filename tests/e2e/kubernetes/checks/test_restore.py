@@ -1,20 +1,23 @@
 """Check of a restore. It runs last, because it replaces the store and switches off the election of the controllers."""
 
-from checks import check
-from client import Informer, deployment, equal, wait_for
-from servers import CONTROLLERS
+import pytest
+
+from clusters import wait_for
+from e2e.kubernetes.client import Informer, deployment
+from e2e.kubernetes.servers import CONTROLLERS
+from e2e.support import equal
 
 DEPLOYMENTS = "/apis/apps/v1/namespaces/restore/deployments"
 # Seconds. The API server and the controllers delay their retries by up to a minute each.
 TIMEOUT = 300
 
 
-@check(seconds=15, mandatory=True)
-def lose_all_disks(cluster):
+@pytest.mark.check(seconds=15, mandatory=True)
+def test_lose_all_disks(cluster):
     """All disks are lost and restored. The controllers act on the restored objects, and no process of Kubernetes restarts."""
     api, store = cluster.api, cluster.store
     if store.store != "nezha":
-        return "skipped: only for Nezha"
+        pytest.skip("only for Nezha")
     api.create_namespace("restore")
     cluster.wait_for_service_account("restore")
 

@@ -1,24 +1,27 @@
 """Checks that start the cluster. If one of them fails, no further check runs."""
 
-from checks import check
-from client import config_map, equal, expect, pod_template, wait_for
+import pytest
+
+from clusters import wait_for
+from e2e.kubernetes.client import config_map, pod_template
+from e2e.support import equal, expect
 
 
-@check(seconds=2)
-def start_store(cluster):
+@pytest.mark.check(seconds=2)
+def test_start_store(cluster):
     """Three members of the store start and elect a leader."""
-    return f"leader n{cluster.store.start().leader() + 1}"
+    print(f"leader n{cluster.store.start().leader() + 1}")
 
 
-@check(seconds=5)
-def start_apiserver(cluster):
+@pytest.mark.check(seconds=5)
+def test_start_apiserver(cluster):
     """The API server starts, and all its readiness checks pass."""
     lines = cluster.start_apiserver()
     expect("[+]etcd ok" in lines and not any(line.startswith("[-]") for line in lines), lines)
 
 
-@check(seconds=1)
-def first_watches(cluster):
+@pytest.mark.check(seconds=1)
+def test_first_watches(cluster):
     """Watches report new objects, from the store and from the watch cache.
 
     Without watches, Kubernetes repeats its lists continuously and overloads the machine, so that later checks prove nothing.
@@ -35,7 +38,7 @@ def first_watches(cluster):
     cluster.first_page = api.get("/api/v1/podtemplates", limit=1)["metadata"]
 
 
-@check(seconds=3)
-def start_controllers(cluster):
+@pytest.mark.check(seconds=3)
+def test_start_controllers(cluster):
     """The controller manager and the scheduler acquire their leases, and 5 nodes become ready."""
     cluster.start_controllers()

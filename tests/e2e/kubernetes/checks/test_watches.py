@@ -4,20 +4,23 @@ import statistics
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-from checks import check
-from client import annotation, config_map, equal, expect, pod_template, short, version_of
+import pytest
+
+from clusters import short
+from e2e.kubernetes.client import annotation, config_map, pod_template, version_of
+from e2e.support import equal, expect
 
 
-@check(seconds=2)
-def watches_from_cache(cluster):
+@pytest.mark.check(seconds=2)
+def test_watches_from_cache(cluster):
     """3 watches on the watch cache deliver each event once and in order."""
-    return check_watches(cluster.api, cluster.api.create_namespace("watch-cache") + "/configmaps", config_map, 3)
+    check_watches(cluster.api, cluster.api.create_namespace("watch-cache") + "/configmaps", config_map, 3)
 
 
-@check(seconds=4)
-def watches_from_store(cluster):
+@pytest.mark.check(seconds=4)
+def test_watches_from_store(cluster):
     """30 watches on the store deliver each event once and in order."""
-    return check_watches(cluster.api, cluster.api.create_namespace("watch-store") + "/podtemplates", pod_template, 30)
+    check_watches(cluster.api, cluster.api.create_namespace("watch-store") + "/podtemplates", pod_template, 30)
 
 
 def check_watches(api, path, make, count):
@@ -45,11 +48,11 @@ def check_watches(api, path, make, count):
         equal(found[-1][0], "DELETED", f"last event of {name}")
     middle = len(events) // 2
     equal(api.events_until(path, versions[middle], "end"), events[middle + 1 :], "events of a watch from the middle")
-    return f"{len(events)} events"
+    print(f"{len(events)} events")
 
 
-@check(seconds=1)
-def initial_events(cluster):
+@pytest.mark.check(seconds=1)
+def test_initial_events(cluster):
     """A watch can start with the existing objects, from the watch cache and from the store."""
     api = cluster.api
     namespace = api.create_namespace("initial")
@@ -67,16 +70,16 @@ def initial_events(cluster):
         expect(not missing, f"{path}: no events for {sorted(missing)}")
 
 
-@check(seconds=0, mandatory=True)
-def store_version(cluster):
+@pytest.mark.check(seconds=0, mandatory=True)
+def test_store_version(cluster):
     """The version in the Status of each member is at least 3.5.13, so that the API server sends progress requests."""
     for member, status in cluster.store.statuses().items():
         version = [int(number) for number in status["version"].split(".")]
         expect(version >= [3, 5, 13], f"n{member + 1} reports version {status['version']}")
 
 
-@check(seconds=3, mandatory=True)
-def consistent_reads(cluster):
+@pytest.mark.check(seconds=3, mandatory=True)
+def test_consistent_reads(cluster):
     """Lists are current and come from the watch cache, because the store responds to progress requests."""
     api = cluster.api
     path = api.create_namespace("consistent")
@@ -93,11 +96,11 @@ def consistent_reads(cluster):
         seconds.append(time.monotonic() - began)
         expect(listed >= written, f"a list has version {listed} after a write at {written}")
     equal(counts(), [count + 20 for count in before], "all consistent reads, and those from the watch cache")
-    return f"median {statistics.median(seconds) * 1000:.0f} ms"
+    print(f"median {statistics.median(seconds) * 1000:.0f} ms")
 
 
-@check(seconds=5)
-def bookmarks(cluster):
+@pytest.mark.check(seconds=5)
+def test_bookmarks(cluster):
     """Bookmarks of a kind without changes advance with the writes of other kinds."""
     api = cluster.api
     start = api.current_version("/api/v1/limitranges")

@@ -1,8 +1,11 @@
 """Checks of the controllers and the scheduler."""
 
-import nodes
-from checks import check
-from client import Informer, config_map, deployment, equal, expect, pod_template, wait_for
+import pytest
+
+from clusters import wait_for
+from e2e.kubernetes import nodes
+from e2e.kubernetes.client import Informer, config_map, deployment, pod_template
+from e2e.support import equal, expect
 
 DEPLOYMENTS = "/apis/apps/v1/namespaces/work/deployments"
 
@@ -11,8 +14,8 @@ def web_pods(api):
     return api.get("/api/v1/namespaces/work/pods", labelSelector="app=web")["items"]
 
 
-@check(seconds=3)
-def deploy(cluster):
+@pytest.mark.check(seconds=3)
+def test_deploy(cluster):
     """A Deployment gets 50 pods on all nodes, and a Service selects them."""
     api = cluster.api
     path = api.create_namespace("work")
@@ -31,8 +34,8 @@ def deploy(cluster):
     wait_for("the addresses of the Service", lambda: addresses() == {pod["status"]["podIP"] for pod in pods})
 
 
-@check(seconds=5, needs=deploy)
-def rolling_update(cluster):
+@pytest.mark.check(seconds=5, needs=test_deploy)
+def test_rolling_update(cluster):
     """A rolling update replaces all pods and keeps at least 38 of 50 available."""
     api = cluster.api
     old = {pod["metadata"]["uid"] for pod in web_pods(api)}
@@ -50,8 +53,8 @@ def rolling_update(cluster):
     expect(not old & {pod["metadata"]["uid"] for pod in pods}, "an old pod still exists")
 
 
-@check(seconds=3)
-def garbage_collection(cluster):
+@pytest.mark.check(seconds=3)
+def test_garbage_collection(cluster):
     """The garbage collector deletes or orphans the dependents of a deleted object, according to the policy."""
     api = cluster.api
     path = api.create_namespace("garbage") + "/configmaps"
@@ -80,8 +83,8 @@ def garbage_collection(cluster):
     wait_for("the garbage collection", collected)
 
 
-@check(seconds=13)
-def delete_namespace(cluster):
+@pytest.mark.check(seconds=13)
+def test_delete_namespace(cluster):
     """The deletion of a namespace deletes all its objects."""
     api = cluster.api
     path = api.create_namespace("deleted")

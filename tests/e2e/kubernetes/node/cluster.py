@@ -6,12 +6,13 @@ import pathlib
 import shutil
 import tempfile
 
-from client import ROOT, Exited, Informer, expect, wait_for
-from node import images
-from node.isolation import CGROUP_VARIABLE, hide_machine, run
-from servers import CONTROLLERS, PROGRAMS, SERVICE_NETWORK, Cluster, raise_priority
+from clusters import Exited, wait_for
+from e2e.kubernetes.client import Informer
+from e2e.kubernetes.node import images
+from e2e.kubernetes.node.isolation import CGROUP_VARIABLE, hide_machine
+from e2e.kubernetes.servers import CONTROLLERS, KUBERNETES, SERVICE_NETWORK, Cluster, raise_priority
+from e2e.support import PROGRAMS, expect, run
 
-BINARIES = pathlib.Path(os.environ.get("NEZHA_BIN_DIR", ROOT / "target/release")).resolve()
 NODE = "node"
 ADDRESS, POD_NETWORK, BRIDGE = "10.85.0.1", "10.85.0.0/24", "cni0"
 DOMAIN = "cluster.local"
@@ -77,7 +78,7 @@ class RealCluster(Cluster):
 
     def __init__(self):
         options = {"bind_address": "0.0.0.0", "advertise_address": ADDRESS, "kubelet_preferred_address_types": "InternalIP"}
-        super().__init__(BINARIES / "kvd", tempfile.mkdtemp(), **options)
+        super().__init__(PROGRAMS / "kvd", tempfile.mkdtemp(), **options)
         # Pods verify the API server with this file. It contains the CA that the API server has generated.
         self.controller_manager_options = {"root_ca_file": self.directory / "certificates/apiserver.crt"}
         self.store.join = raise_priority
@@ -98,7 +99,7 @@ class RealCluster(Cluster):
         """Returns the environment in which kubectl and helm use this cluster."""
         variables = {"KUBECONFIG": self.kubeconfig, "KUBECACHEDIR": self.directory / "kubectl"}
         variables |= {f"HELM_{kind}_HOME": self.directory / "helm" for kind in ("CACHE", "CONFIG", "DATA")}
-        variables["PATH"] = f"{PROGRAMS}:{os.environ['PATH']}"
+        variables["PATH"] = f"{KUBERNETES}:{os.environ['PATH']}"
         return os.environ | {name: str(value) for name, value in variables.items()}
 
     def check_running(self):
@@ -130,7 +131,7 @@ class RealCluster(Cluster):
         self.write("cni/pods.conflist", json.dumps(CNI_CONFIG))
         config = self.write("containerd.toml", CONTAINERD_CONFIG.format(directory=self.directory, sandbox=images.SANDBOX_IMAGE))
         self.spawn("containerd", shutil.which("containerd"), {"config": config})
-        archive = images.build(BINARIES, self.directory / "images")
+        archive = images.build(PROGRAMS, self.directory / "images")
         wait_for("containerd", lambda: self.check_running() or run("ctr", "version"))
         run("ctr", "--namespace=k8s.io", "images", "import", archive)
         shutil.rmtree(archive.parent)

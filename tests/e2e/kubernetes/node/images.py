@@ -10,7 +10,8 @@ import shutil
 import subprocess
 import tarfile
 
-from client import ROOT, expect
+from clusters import ROOT
+from e2e.support import expect
 
 # The images of Nezha have the same programs and different digests. An upgrade changes from the first to the
 # second.

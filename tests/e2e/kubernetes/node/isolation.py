@@ -7,10 +7,10 @@ import os
 import pathlib
 import shutil
 import subprocess
-import sys
 
-from client import ROOT, expect, wait_for
-from servers import install_kubernetes
+from clusters import ROOT, wait_for
+from e2e.kubernetes.servers import install_kubernetes
+from e2e.support import PYTHON, expect, run
 
 CGROUPS = pathlib.Path("/sys/fs/cgroup")
 # The name of the cgroup of the pods. The variable is set only inside the namespaces.
@@ -24,11 +24,6 @@ GLOBAL_SYSCTLS = [
     "kernel/keys/root_maxkeys",
     "kernel/keys/root_maxbytes",
 ]
-
-
-def run(*words):
-    result = subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True)
-    return expect(result.returncode == 0, f"{' '.join(map(str, words))}: {result.stderr.strip()}")
 
 
 def hierarchies():
@@ -94,9 +89,9 @@ def is_isolated():
 
 
 def run_isolated(arguments):
-    """Runs this script again with these arguments, in new namespaces. Returns its exit code."""
+    """Runs Python with these arguments, in new namespaces. Returns its exit code."""
     expect(os.geteuid() == 0, "a Kubernetes node needs root")
     install_kubernetes()
     with private_cgroup() as name:
-        command = [ROOT / "tests/isolate.sh", sys.executable, sys.argv[0], *arguments]
+        command = [ROOT / "tests/isolate.sh", PYTHON, *arguments]
         return subprocess.run(command, env=os.environ | {CGROUP_VARIABLE: name}).returncode

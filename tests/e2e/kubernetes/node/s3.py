@@ -4,8 +4,8 @@ import json
 import socket
 import urllib.request
 
-from client import ROOT, wait_for
-from node.cluster import ADDRESS
+from clusters import ROOT, wait_for
+from e2e.kubernetes.node.cluster import ADDRESS
 
 BUCKET = "backups"
 PORT, FILER_PORT = 8333, 8888

@@ -1,18 +1,18 @@
 """The cases. Each one receives an `Installation` of three members under load, and a random generator.
 
-The first line of a docstring is the description in the output. After each case, `Installation.verify` checks the data.
+After each case, `Installation.verify` checks the data.
 """
 
 import contextlib
 import json
 import subprocess
 
-from client import equal, expect
-from node import s3
-from node.cluster import NODE
-from node.images import NEXT_IMAGE
-from pods.installation import NAMESPACE, is_ready, restarts_of
-from pods.kubeadm import check_static_pod
+from e2e.kubernetes.node import s3
+from e2e.kubernetes.node.cluster import NODE
+from e2e.kubernetes.node.images import NEXT_IMAGE
+from e2e.kubernetes.pods.installation import NAMESPACE, is_ready, restarts_of
+from e2e.kubernetes.pods.kubeadm import check_static_pod
+from e2e.support import equal, expect
 
 CASES = {}
 # Seconds for which a case checks that the members do not change. This covers several retries of a pod that

@@ -12,10 +12,11 @@ import ssl
 import subprocess
 import time
 
-from client import NETWORK_ERRORS, ROOT, Failed, equal, expect, short, wait_for
-from node.cluster import BINARIES, NODE
-from pods.ledger import PREFIX, Ledger
-from pods.logs import PodLogs
+from clusters import NETWORK_ERRORS, ROOT, Failed, short, wait_for
+from e2e.kubernetes.node.cluster import NODE
+from e2e.kubernetes.pods.ledger import PREFIX, Ledger
+from e2e.kubernetes.pods.logs import PodLogs
+from e2e.support import PROGRAMS, equal, expect
 
 MANIFESTS = ROOT / "deploy/kubernetes"
 NAMESPACE = "nezha"
@@ -202,7 +203,7 @@ class Installation:
     def kvctl(self, *words, codes=(0,)):
         """Runs kvctl on the node, as a client of the Service."""
         tls = [f"--cacert={self.tls}/ca.crt", f"--cert={self.tls}/tls.crt", f"--key={self.tls}/tls.key"]
-        command = [BINARIES / "kvctl", f"--endpoints={HOST}:{PORT}", *tls, "--timeout=60s", *words]
+        command = [PROGRAMS / "kvctl", f"--endpoints={HOST}:{PORT}", *tls, "--timeout=60s", *words]
         result = subprocess.run(command, capture_output=True, text=True)
         expect(result.returncode in codes, f"kvctl {' '.join(words)}: exit code {result.returncode}: {short(result.stderr)}")
         return result

@@ -4,11 +4,11 @@ import json
 import pathlib
 import re
 
-from client import expect, wait_for
-from node.cluster import ADDRESS, NODE, STATIC_PODS
-from node.images import ETCD_IMAGE
-from node.isolation import run
-from servers import PROGRAMS
+from clusters import wait_for
+from e2e.kubernetes.node.cluster import ADDRESS, NODE, STATIC_PODS
+from e2e.kubernetes.node.images import ETCD_IMAGE
+from e2e.kubernetes.servers import KUBERNETES
+from e2e.support import expect, run
 
 POD = f"/api/v1/namespaces/kube-system/pods/etcd-{NODE}"
 PKI = "/etc/kubernetes/pki"
@@ -23,7 +23,7 @@ def write_manifest(cluster):
     common["etcd"] = {"local": {"dataDir": str(cluster.directory / "etcd")}}
     documents = [json.dumps(each | {"apiVersion": "kubeadm.k8s.io/v1beta4"}) for each in (init, common)]
     config = cluster.write("kubeadm.yaml", "\n---\n".join(documents))
-    phase = [PROGRAMS / "kubeadm", "init", "phase"]
+    phase = [KUBERNETES / "kubeadm", "init", "phase"]
     for name in ("etcd-ca", "etcd-server", "etcd-peer", "apiserver-etcd-client"):
         run(*phase, "certs", name, f"--config={config}")
     run(*phase, "etcd", "local", f"--config={config}")

@@ -8,7 +8,7 @@ import json
 import threading
 import time
 
-from client import NETWORK_ERRORS, wait_for
+from clusters import NETWORK_ERRORS, wait_for
 
 PREFIX = "ledger/"
 WRITERS = 4

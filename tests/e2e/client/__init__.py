@@ -1,0 +1,1 @@
+"""The examples and the crates of the clients."""

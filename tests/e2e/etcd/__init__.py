@@ -1,0 +1,1 @@
+"""The etcd API, compared with a real etcd and used by etcd's clients."""

@@ -1,0 +1,1 @@
+"""Kubernetes on Nezha, and Nezha on Kubernetes."""

@@ -1,0 +1,1 @@
+"""Nezha as pods on a real node."""

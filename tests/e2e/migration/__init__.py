@@ -1,0 +1,1 @@
+"""Moves from etcd and back, and etcd's tools and flags."""

@@ -1,0 +1,1 @@
+"""PostgreSQL with Patroni on Nezha."""

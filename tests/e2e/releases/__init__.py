@@ -1,0 +1,1 @@
+"""The data and the members of earlier releases."""
