@@ -1,4 +1,4 @@
-"""The part `capacity` of bench.py: more data than etcd's largest quota, through the loss of a member and a restart."""
+"""The part `capacity` of benches/kubernetes/run.py: more data than etcd's largest quota, through the loss of a member and a restart."""
 
 import base64
 import contextlib

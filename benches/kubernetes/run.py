@@ -18,6 +18,9 @@ from results import cpu_model, disk_of, version_of
 from units import median, number, words
 from wire import PROTOBUF, WatchStreams, parse_list
 
+STORES = ["nezha", "etcd"]
+# ConfigMaps in the part `create`.
+CREATES = 5000
 EXAMPLES = """parts:
   idle      CPU time of the members under an idle control plane
   streams   the same with 230 more watch streams, and progress requests every 100 ms
@@ -109,7 +112,7 @@ class Turn:
         if "create" in options.only:
             cluster.store.wait_idle(2, 10)
             path = api.create_namespace("create") + "/configmaps"
-            objects = [config_map(f"c{i:06}", x="x" * 200) for i in range(options.creates)]
+            objects = [config_map(f"c{i:06}", x="x" * 200) for i in range(CREATES)]
             with ThreadPoolExecutor(CLIENTS) as pool:
                 title = f"create {len(objects):,} ConfigMaps"
                 self.timed(title, lambda: list(pool.map(lambda each: api.post(path, each), objects)))
@@ -179,13 +182,13 @@ def summary(values):
 
 def compare(options):
     """Prints the table, and returns the figures of each turn by store."""
-    turns = {store: [] for store in options.stores}
+    turns = {store: [] for store in STORES}
     for repetition in range(options.repetitions):
         say(f"repetition {repetition + 1} of {options.repetitions}")
-        for store in options.stores[:: -1 if repetition % 2 else 1]:
+        for store in STORES[:: -1 if repetition % 2 else 1]:
             turns[store].append(Turn(options, store).measure())
     print(f"\n| median (range) | {' | '.join(turns)} | nezha / etcd |\n|{'---|' * (len(turns) + 2)}")
-    for title in turns[options.stores[0]][0]:
+    for title in turns[STORES[0]][0]:
         values = {store: [figures[title] for figures in own] for store, own in turns.items()}
         ratios = [nezha / etcd for nezha, etcd in zip(values.get("nezha", []), values.get("etcd", [])) if etcd]
         print(f"| {title} | {' | '.join(map(summary, values.values()))} | {summary(ratios)} |", flush=True)
@@ -199,7 +202,7 @@ def measure(options):
     options.directory = work / "data/kubernetes"
     options.programs = {"nezha": options.kvd}
     compared = set(options.only) - {"capacity"}
-    if compared and "etcd" in options.stores:
+    if compared:
         options.programs["etcd"] = options.etcd or clusters.find_etcd(work / "cache")
         expect(pathlib.Path(options.programs["etcd"]).name == "etcd", "the file of --etcd must have the name etcd")
     results = {"versions": {store: version_of(program) for store, program in options.programs.items()}}
@@ -218,20 +221,18 @@ def parse():
     parser = argparse.ArgumentParser(description=__doc__, epilog=EXAMPLES, formatter_class=argparse.RawDescriptionHelpFormatter)
     add = parser.add_argument
     add("--only", type=words, default=",".join(WITH_CONTROLLERS + WITH_OBJECTS), metavar="PART,...", help="parts to run (all except capacity)")
-    add("--stores", type=words, default="nezha,etcd", help="stores to measure (%(default)s)")
     add("--repetitions", type=int, default=3, help="turns of each store (%(default)s)")
     add("--seconds", type=float, default=10, help="duration of each measurement in the parts idle and streams (%(default)s)")
     add("--replicas", type=int, default=200, help="pods in the part replicas (%(default)s)")
-    add("--creates", type=int, default=5000, help="ConfigMaps in the part create (%(default)s)")
     add("--objects", type=int, help="ConfigMaps in the parts start, list and memory (50000), and capacity (100000)")
     add("--kvd", default=str(ROOT / "target/dist/kvd"), help="kvd binary (%(default)s)")
     add("--etcd", help="etcd binary (default: from Debian 13, unpacked in --work-dir)")
     add("--work-dir", default=str(ROOT / "target/bench"), help="directory on the measured disk (%(default)s)")
     add("--json", metavar="FILE", help="also write the figures of each turn to this file")
     options = parser.parse_args()
-    for given, known in ((options.only, [*WITH_CONTROLLERS, *WITH_OBJECTS, "capacity"]), (options.stores, ["nezha", "etcd"])):
-        if unknown := set(given) - set(known):
-            parser.error(f"unknown value {', '.join(unknown)}; choose from {', '.join(known)}")
+    known = [*WITH_CONTROLLERS, *WITH_OBJECTS, "capacity"]
+    if unknown := set(options.only) - set(known):
+        parser.error(f"unknown part {', '.join(unknown)}; choose from {', '.join(known)}")
     if options.seconds > 50:
         parser.error("--seconds too large: limit 50, because the watch streams never extend their flow-control window")
     return options

@@ -17,7 +17,9 @@ Both stores have the same client, which speaks HTTP/2 directly. It fails if an e
 out of order. The leader receives the puts and serves all watches, unless a follower was chosen. CPU time per
 event is that of the member with the watches, and includes its work for the put."""
 # Options that must be the same for all results in one file.
-FIXED = ("systems", "member", "slow", "value_bytes", "repetitions", "seconds")
+# Watchers that do not read, in the part `memory`.
+SLOW_WATCHERS = 100
+FIXED = ("systems", "value_bytes", "repetitions", "seconds")
 # Settings of Go for its packages from Debian, among them the source of etcd 3.4.
 GO = {"GO111MODULE": "off", "GOPATH": "/usr/share/gocode"}
 # Most connections for watchers with a stream of their own.
@@ -39,9 +41,8 @@ class Load:
 
     def __init__(self, options, program, cluster, **flags):
         leader = cluster.leader()
-        member = leader if options.member == "leader" else (leader + 1) % len(cluster.nodes)
-        self.cluster, self.member, self.other = cluster, cluster.pids()[member], cluster.pids()[leader - 1]
-        flags |= {"leader": cluster.endpoint(leader), "member": cluster.endpoint(member)}
+        self.cluster, self.member, self.other = cluster, cluster.pids()[leader], cluster.pids()[leader - 1]
+        flags |= {"leader": cluster.endpoint(leader), "member": cluster.endpoint(leader)}
         arguments = [f"--{name.replace('_', '-')}={value}" for name, value in flags.items()]
         self.process = subprocess.Popen(
             [program, *arguments],
@@ -123,7 +124,7 @@ def resident(pid):
 def memory(stage, program, results):
     """Measures the memory of a member while some of its watchers do not read."""
     options = stage.options
-    flags = {"watchers": max(options.watchers), "slow": options.slow, "value_bytes": options.value_bytes}
+    flags = {"watchers": max(options.watchers), "slow": SLOW_WATCHERS, "value_bytes": options.value_bytes}
     done = [line["row"]["system"] for line in results.of_kind("memory")]
     for system in [system for system in options.systems if system not in done]:
         say(f"memory: {system}")
@@ -167,8 +168,6 @@ def add_options(add, _mode):
     add("--only", None, "run only this part", type=str, choices=["latency", "memory"])
     add("--systems", "nezha,etcd", "systems to measure", type=words)
     add("--watchers", "1,1000,10000", "numbers of watchers; the part memory uses the largest", type=integers)
-    add("--member", "leader", "member that serves the watches", choices=["leader", "follower"])
-    add("--slow", 100, "watchers that do not read, in the part memory")
     add("--value-bytes", "32KiB", "size of the values in the part memory", type=parse_size)
     add("--repetitions", 3, "turns of each system for each row of the part latency")
     add("--seconds", 2.5, "measured time of each turn")

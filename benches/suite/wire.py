@@ -1,4 +1,4 @@
-"""Minimal protobuf and HTTP/2 for bench.py. The client shares the cores with the servers, so it must use little CPU time."""
+"""Minimal protobuf and HTTP/2 for benches/kubernetes/run.py. The client shares the cores with the servers, so it must use little CPU time."""
 
 import selectors
 import socket

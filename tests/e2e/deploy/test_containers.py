@@ -37,7 +37,6 @@ class Loaded:
         self.backup = directory / "backup"
         self.cluster.env["NEZHA_BACKUP"] = str(self.backup)
         self.attendant = None
-        self.figures = {}
 
     def make(self):
         self.cluster.down()
@@ -71,7 +70,6 @@ class Loaded:
     def serves_within(self, name, limit_ms):
         """Checks and returns the longest time since the mark in which a client had no acknowledged write."""
         found = self.attendant.order("outage")
-        self.figures[name] = found["longest_ms"]
         if found["longest_ms"] > limit_ms:
             raise Failed(f"{name}: {found['longest_ms']} ms without an acknowledged write, limit {limit_ms} ms; "
                          f"rejected: {found['failed']}")  # fmt: skip
@@ -101,7 +99,6 @@ class Loaded:
         self.cluster.wait_healthy()
         for node in self.cluster.nodes:
             self.cluster.wait_docker_says(node, "healthy", 20)
-        self.figures["start to first acknowledged write"] = round(first * 1000)
         say(f"started: containers after {up:.1f} s, first acknowledged write after {first:.1f} s")
         self.attendant = Attendant(self.cluster, IMAGE, self.directory)
         self.attendant.order("mark")
@@ -128,7 +125,6 @@ def loaded(request):
             yield loaded
     finally:
         loaded.unmake()
-        (directory / "figures.json").write_text(json.dumps(loaded.figures, indent=1))
 
 
 def test_hardened(loaded):

@@ -102,7 +102,7 @@ SERVER = [
     ("health", ("/health", None)),
     ("members", ("cluster/member/list", {})),
     ("members, linearizable", ("cluster/member/list", {"linearizable": True})),
-    # operations/members.py compares the changes that succeed.
+    # migration/test_members.py compares the changes that succeed.
     ("add a member with an invalid URL", ("cluster/member/add", {"peerURLs": ["host"], "isLearner": True})),
     ("remove an unknown member", ("cluster/member/remove", {"ID": 5})),
     ("update an unknown member", ("cluster/member/update", {"ID": 5, "peerURLs": ["http://host:1"]})),
@@ -513,7 +513,7 @@ def never_set(calls):
     requests = [name for name in MESSAGES if re.search("Request|^Compare$", name)]
     wanted = {*requests, *(f"{name}.{field}" for name in requests for field in MESSAGES[name])}
     wanted |= {f"{enum}.{value}" for enum, values in ENUMS.items() for value in values}
-    # The bytes of two snapshots differ. operations/conversions.py compares their contents.
+    # The bytes of two snapshots differ. migration/test_conversions.py compares their contents.
     wanted.remove("SnapshotRequest")
     for _, (path, body) in calls:
         path, requests = body if path == "open" else (path, [body])

@@ -65,8 +65,6 @@ class Installation:
         self.ledger = None
         # The expected member id by ordinal, and all ids that have existed.
         self.ids, self.used_ids = {}, set()
-        # The figures of `Ledger.measure` by step.
-        self.steps = {}
 
     def wait(self, what, condition):
         return wait_for(what, lambda: self.cluster.check_running() or condition(), TIMEOUT, 0.3)
@@ -84,7 +82,6 @@ class Installation:
         with self.ledger.measure() as figures:
             yield
             self.wait_for_members()
-        self.steps[name] = figures
         print(
             f"  {name}: {figures['seconds']} s, longest write outage {figures['outage_seconds']} s"
             f" (of one writer: {figures['writer_outage_seconds']} s), {figures['failed_writes']} failed writes",

@@ -1,10 +1,8 @@
 """Installs deploy/kubernetes on a real node, and upgrades, drains, kills or scales the pods while clients write. Needs root.
 
-Each case has a new node, and ends with a check of the members, every acknowledged write, and the replicas. It writes its
-figures to target/test/pods/CASE.json.
+Each case has a new node, and ends with a check of the members, every acknowledged write, and the replicas.
 """
 
-import json
 import os
 import random
 import time
@@ -19,7 +17,7 @@ from e2e.kubernetes.pods.installation import Installation
 from e2e.support import SEED
 
 PYTEST_OPTIONS = ["-p", "no:cacheprovider", "--quiet", "--capture=no", "--tb=short"]
-RESULTS = ROOT / "target/test/pods"
+LOGS = ROOT / "target/test/pods"
 
 
 @pytest.mark.drawn
@@ -30,8 +28,6 @@ def test_case(request, name):
         os.environ.pop("NEZHA_SHARD", None)
         assert run_isolated(["-m", "pytest", *PYTEST_OPTIONS, f"{__file__}::{request.node.name}"]) == 0
         return
-    result = RESULTS / f"{name}.json"
-    result.unlink(missing_ok=True)
     cluster, nezha = RealCluster(), None
     try:
         began = time.monotonic()
@@ -47,9 +43,7 @@ def test_case(request, name):
     except Exception:
         if nezha:
             nezha.diagnose()
-        cluster.save_logs(RESULTS / name)
+        cluster.save_logs(LOGS / name)
         raise
     writes = len(nezha.ledger.keys())
     print(f"  all {writes} acknowledged writes are stored, and the {len(nezha.ids)} replicas are equal")
-    RESULTS.mkdir(parents=True, exist_ok=True)
-    result.write_text(json.dumps({"case": name, "seed": SEED, "acknowledged_writes": writes, "steps": nezha.steps}) + "\n")
