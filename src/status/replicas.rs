@@ -11,12 +11,11 @@ use tokio::time::{Instant, sleep};
 
 /// Attempts to hash all members at a common log index.
 const ATTEMPTS_MAX: u32 = 6;
-/// How far in the future the log index of the first attempt is; doubles with each further attempt.
+/// How far in the future the log index of the first attempt is; doubles with each further attempt, up to
+/// half of [`Replicas::INDEX_TIMEOUT`].
 const LEAD: Duration = Duration::from_millis(250);
 /// Interval between the two samples that measure the apply rate.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a member waits until it has applied the log index.
-const INDEX_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The response of one member.
 pub type HashResult = Result<HashResponse, ClientError>;
@@ -26,6 +25,9 @@ pub type HashResult = Result<HashResponse, ClientError>;
 pub trait Replicas {
     /// Why a replica has returned no hash.
     type Error;
+
+    /// How long a replica waits until it has applied the log index.
+    const INDEX_TIMEOUT: Duration;
 
     /// Returns the highest log index that a replica may have applied.
     async fn applied_index(&self) -> u64;
@@ -49,10 +51,10 @@ pub async fn hash_at_common_index<R: Replicas>(
     for attempt in 0..ATTEMPTS_MAX {
         let before = Sample::of(replicas).await;
         sleep(SAMPLE_INTERVAL).await;
+        let lead = (LEAD * (1 << attempt)).min(R::INDEX_TIMEOUT / 2);
         let request = HashRequest {
-            applied_index: Sample::of(replicas)
-                .await
-                .target_index(&before, LEAD * (1 << attempt)),
+            applied_index: Sample::of(replicas).await.target_index(&before, lead),
+            wait_ms: R::INDEX_TIMEOUT.as_millis() as u64,
             ..range.clone()
         };
         results = replicas.hash_each(request).await;
@@ -125,6 +127,8 @@ pub enum HashComparison {
 impl Replicas for Comparer {
     type Error = ClientError;
 
+    const INDEX_TIMEOUT: Duration = Duration::from_secs(5);
+
     async fn applied_index(&self) -> u64 {
         let requests = self
             .members
@@ -135,8 +139,7 @@ impl Replicas for Comparer {
         applied.max().unwrap_or(0)
     }
 
-    async fn hash_each(&self, mut request: HashRequest) -> Vec<HashResult> {
-        request.wait_ms = INDEX_TIMEOUT.as_millis() as u64;
+    async fn hash_each(&self, request: HashRequest) -> Vec<HashResult> {
         let hash = async |member: &Addressee| {
             let (header, hash) = self.hash_client.hash(&member.endpoint, request.clone()).await?;
             member.check(&header, &hash.name).map(|()| hash)
@@ -218,6 +221,36 @@ pub fn majority_hash<'a>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A replica that applies an entry each millisecond, and whose peers never respond.
+    struct Lonely(Instant);
+
+    impl Replicas for Lonely {
+        type Error = ();
+
+        const INDEX_TIMEOUT: Duration = Duration::from_secs(2);
+
+        async fn applied_index(&self) -> u64 {
+            self.0.elapsed().as_millis() as u64
+        }
+
+        async fn hash_each(&self, request: HashRequest) -> Vec<Result<HashResponse, ()>> {
+            let is_in_time = request.applied_index <= self.applied_index().await + request.wait_ms;
+            vec![is_in_time.then(HashResponse::default).ok_or(())]
+        }
+
+        fn is_final(&self, _: &[Result<HashResponse, ()>]) -> bool {
+            false
+        }
+    }
+
+    /// Regression: under writes, the last attempt timed out, so that a difference without a majority stayed
+    /// unmarked.
+    #[tokio::test(start_paused = true)]
+    async fn the_last_attempt_can_reach_its_index() {
+        let results = hash_at_common_index(&Lonely(Instant::now()), &HashRequest::default()).await;
+        assert!(results[0].is_ok());
+    }
 
     #[test]
     fn a_difference_counts_although_a_member_has_no_hash() {

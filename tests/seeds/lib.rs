@@ -1,4 +1,9 @@
 //! Seeds of tests: a failed test prints its seed, and `NEZHA_SEED` repeats it.
+#![allow(
+    clippy::print_stderr,
+    clippy::print_stdout,
+    reason = "the test runner captures the output"
+)]
 #![forbid(unsafe_code)]
 
 use std::process::{Command, Output};

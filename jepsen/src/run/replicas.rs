@@ -18,7 +18,7 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Result of a comparison.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Replicas {
+pub enum ReplicaVerdict {
     /// All members have the same data.
     Equal {
         /// Number of keys.
@@ -31,7 +31,7 @@ pub enum Replicas {
 }
 
 /// Compares `members`, given as names and endpoints.
-pub async fn compare(members: &[(String, String)]) -> Result<Replicas> {
+pub async fn compare(members: &[(String, String)]) -> Result<ReplicaVerdict> {
     let options = ClientOptions {
         timeout: PATIENCE,
         sync_interval: None,
@@ -58,15 +58,15 @@ pub async fn compare(members: &[(String, String)]) -> Result<Replicas> {
         let results = hash_at_common_index(&comparer, &request).await;
         let texts: Vec<String> = members.iter().zip(&results).map(describe).collect();
         return Ok(match compare_hashes(&results) {
-            HashComparison::Equal => Replicas::Equal {
+            HashComparison::Equal => ReplicaVerdict::Equal {
                 keys: results.iter().flatten().next().map_or(0, |hash| hash.keys),
             },
-            HashComparison::Inconsistent => Replicas::Different(texts.join("; ")),
+            HashComparison::Inconsistent => ReplicaVerdict::Different(texts.join("; ")),
             HashComparison::Inconclusive if started.elapsed() < RETRY_PERIOD => {
                 tokio::time::sleep(PAUSE).await;
                 continue;
             }
-            HashComparison::Inconclusive => Replicas::Undecided(texts.join("; ")),
+            HashComparison::Inconclusive => ReplicaVerdict::Undecided(texts.join("; ")),
         });
     }
 }

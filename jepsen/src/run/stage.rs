@@ -14,7 +14,7 @@ use super::finals;
 use super::load::{self, Load};
 use super::options::Options;
 use super::progress::Console;
-use super::replicas::{self, Replicas};
+use super::replicas::{self, ReplicaVerdict};
 use super::watchers::Watchers;
 use crate::cluster::tls;
 use crate::nemesis::{Api, Executor, Schedule, TargetCluster};
@@ -148,9 +148,9 @@ pub fn play<V: TargetCluster, A: Api>(
             .findings
             .extend(unanswered.into_iter().map(|text| finding("liveness", text)));
         match runtime.block_on(replicas::compare(&members))? {
-            Replicas::Equal { keys } => console.say(&format!("all members have the same {keys} keys")),
-            Replicas::Different(text) => results.findings.push(finding("replicas", text)),
-            Replicas::Undecided(text) => results.undecided.push(format!("replicas: {text}")),
+            ReplicaVerdict::Equal { keys } => console.say(&format!("all members have the same {keys} keys")),
+            ReplicaVerdict::Different(text) => results.findings.push(finding("replicas", text)),
+            ReplicaVerdict::Undecided(text) => results.undecided.push(format!("replicas: {text}")),
         }
     }
     nemesis.restart_exited();

@@ -112,7 +112,7 @@ impl ClusterHandler {
 
     /// Adds a node that asks to join: see [`AutoMembership::join`].
     pub async fn join(&self, request: JoinRequest, call: CallContext) -> Result<JoinResponse, CallError> {
-        Ok(self.auto_membership.join(request, call.deadline).await?)
+        self.auto_membership.join(request, call.deadline).await
     }
 
     /// Promotes a learner to a voter.

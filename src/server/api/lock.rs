@@ -221,7 +221,7 @@ impl LockCall {
                 let _ = tokio::time::timeout(LEAVE_TIMEOUT, self.retry_txn(leave)).await;
             }
         });
-        Ok(response.await.map_err(|_| stopping)??)
+        response.await.map_err(|_| stopping)?
     }
 
     /// Writes the key of a caller. An existing key keeps its position. Also returns the revision of the

@@ -17,7 +17,7 @@ const THREADS_MAX: usize = 64;
 pub struct Readers {
     responder: Arc<Responder>,
     store: Arc<Store>,
-    /// The first read of each connection or user has the second pool, so that it waits behind few others.
+    /// The first read of each connection or user uses a separate pool, so that it waits behind few others.
     pools: [Arc<Semaphore>; 2],
 }
 
@@ -46,17 +46,36 @@ impl Readers {
             (own, pool.acquire_owned().await)
         };
         let slots = call.wait_for("a free reader thread", slots).await?;
-        let read = self.store.executor().spawn_blocking(move || {
+        self.spawn(move || {
             let _slots = slots;
             read()
-        });
-        read.await.map_err(|e| {
+        })
+        .await
+    }
+
+    async fn spawn<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, CallError> {
+        let failed = |e| {
             errors::internal(
                 &self.responder.name,
                 &format!("the reader thread failed: {e}"),
                 false,
             )
-        })
+        };
+        self.store.executor().spawn_blocking(read).await.map_err(failed)
+    }
+
+    /// Like [`Readers::run_cancelable`], but outside of the pools and without a deadline. For scans, which
+    /// have reserved their thread: their long steps must not delay gets.
+    pub async fn run_reserved<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&dyn Fn() -> bool) -> T + Send + 'static,
+    ) -> Result<T, CallError> {
+        let caller = Arc::new(());
+        let waiting = Arc::downgrade(&caller);
+        self.spawn(move || read(&|| waiting.strong_count() == 0)).await
     }
 
     /// Like [`Readers::run`], but ends at the deadline. `read` receives a function that returns true when the

@@ -14,7 +14,7 @@ use tonic::codegen::http::{HeaderMap, HeaderValue};
 use tonic::metadata::{MetadataMap, MetadataValue};
 
 use crate::memory::admission::PermitSlot;
-use crate::memory::{Account, Limits, Permit, Purpose, Slot};
+use crate::memory::{Account, ClientLimits, Permit, Purpose, Slot};
 
 /// Header of the response to a forwarded call: the revision of the leader after the call.
 pub const LEADER_REVISION: &str = "nezha-revision";
@@ -216,7 +216,7 @@ impl CallContext {
 
     /// Returns the limits of the user, so that more connections give it no advantage. With the role `root`,
     /// and without authentication, each connection has its own.
-    pub fn user_limits(&self, auth: &Auth) -> Limits {
+    pub fn user_limits(&self, auth: &Auth) -> ClientLimits {
         if auth.is_root(self.caller) {
             return self.account.limits.clone();
         }

@@ -8,7 +8,7 @@ use tokio::sync::{Semaphore, SetOnce};
 use tokio::time::Instant;
 
 use super::ledger::PURPOSES;
-use super::limits::Limits;
+use super::limits::ClientLimits;
 use crate::platform::Mutex;
 
 /// Maximum number of tasks of one connection in each queue of the accountant. Further tasks wait outside,
@@ -82,7 +82,7 @@ pub struct Connection {
     pub login_revision: AtomicU64,
     /// Why the connection must end. Only the accountant sets it.
     pub cut_off: SetOnce<String>,
-    pub limits: Limits,
+    pub limits: ClientLimits,
     /// The hash of each read whose streamed response has expired recently, and the time of the expiry.
     pub expired_reads: Mutex<Vec<(u64, Instant)>>,
     /// Slots in the queues of the accountant.
@@ -99,7 +99,7 @@ impl Connection {
             user_id: AtomicU64::new(0),
             login_revision: AtomicU64::new(0),
             cut_off: SetOnce::new(),
-            limits: Limits::default(),
+            limits: ClientLimits::default(),
             expired_reads: Mutex::default(),
             queued: std::array::from_fn(|_| Semaphore::new(QUEUED_MAX)),
             counts: Default::default(),

@@ -18,7 +18,9 @@ pub enum Purpose {
     Buffer,
     /// Forwarded requests and their responses, while they wait for admission.
     Forwarded,
-    /// Connections, leases, watches, and calls that may last without a limit.
+    /// Connections and leases. Their numbers have limits, so they never wait.
+    Fixed,
+    /// Calls that may last without a limit, and their watches.
     LongLived,
     /// Other calls.
     Call,
@@ -55,14 +57,14 @@ impl Grant {
 
 /// The counted bytes of all connections.
 #[derive(Debug, Default)]
-pub struct Ledger {
+pub struct MemoryLedger {
     budget: u64,
     pub used: u64,
     pub by_purpose: [u64; PURPOSES],
     reserve_used: u64,
 }
 
-impl Ledger {
+impl MemoryLedger {
     pub fn new(budget: u64) -> Self {
         Self {
             budget,

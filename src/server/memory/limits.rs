@@ -48,9 +48,9 @@ const CAPACITIES: [u32; LIMITS] = {
 
 /// The use of all limits by one connection or user. Clones share it.
 #[derive(Debug, Clone)]
-pub struct Limits(Arc<[Semaphore; LIMITS]>);
+pub struct ClientLimits(Arc<[Semaphore; LIMITS]>);
 
-impl Default for Limits {
+impl Default for ClientLimits {
     fn default() -> Self {
         Self(Arc::new(
             CAPACITIES.map(|capacity| Semaphore::new(capacity as usize)),
@@ -58,7 +58,7 @@ impl Default for Limits {
     }
 }
 
-impl Limits {
+impl ClientLimits {
     /// Waits until `amount` of `limit` is free. An amount above the capacity takes all of it.
     pub async fn acquire(&self, limit: Limit, amount: u64) -> Slot {
         let (at, amount) = position(limit, amount);
@@ -67,7 +67,7 @@ impl Limits {
         Slot(self.clone(), at, amount)
     }
 
-    /// Like [`Limits::acquire`], but returns `None` instead of waiting.
+    /// Like [`ClientLimits::acquire`], but returns `None` instead of waiting.
     pub fn try_acquire(&self, limit: Limit, amount: u64) -> Option<Slot> {
         let (at, amount) = position(limit, amount);
         self.0[at].try_acquire_many(amount).ok()?.forget();
@@ -84,7 +84,7 @@ fn position(limit: Limit, amount: u64) -> (usize, u32) {
 
 /// A part of a limit, which is released when it is dropped.
 #[derive(Debug)]
-pub struct Slot(Limits, usize, u32);
+pub struct Slot(ClientLimits, usize, u32);
 
 impl Slot {
     /// Whether no other slot of this limit is taken.

@@ -22,7 +22,7 @@ pub use accountant::{Account, Accountant, CONNECTION_BYTES, Permit, SCAN_THREADS
 pub use connection::{ClientId, Connection, Count, Counted, host_of};
 pub use fair_share::Cause;
 pub use ledger::Purpose;
-pub use limits::{Limit, Limits, Slot};
+pub use limits::{ClientLimits, Limit, Slot};
 
 use futures::stream::BoxStream;
 use nezha_api::errors::CallError;

@@ -102,7 +102,7 @@ impl PortServer {
             return tracing::debug!(%from, "closed a connection without a request");
         };
         let account = self.accountant.open(from.to_string(), name);
-        let _memory = account.charge(Purpose::LongLived, CONNECTION_BYTES);
+        let _memory = account.charge(Purpose::Fixed, CONNECTION_BYTES);
         let _ = activity.client.set(Arc::clone(&account));
         let served = ServedConnection {
             service: self.service,

@@ -29,11 +29,9 @@ const CLEARING_INTERVAL: Duration = Duration::from_millis(100);
 /// Keys, changes of the history, and rows of the system table per range. Values are not read, because
 /// checksums protect them.
 const RANGE_KEYS: u64 = 20_000;
-/// Maximum time for the members to reach the log index at which they are compared.
-const WAIT_MS: u64 = 1_000;
 /// Timeouts of connecting to a member, and of its hash.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const HASH_TIMEOUT: Duration = Duration::from_secs(5);
+const HASH_TIMEOUT: Duration = Duration::from_secs(6);
 /// Delay after an attempt in which missing hashes prevent a majority. A member may only be restarting.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -237,7 +235,6 @@ impl ReplicaCheck {
     async fn compare(&self) -> Option<Comparison> {
         let range = HashRequest {
             start: self.pass.start.clone(),
-            wait_ms: WAIT_MS,
             keys_only: true,
             limit_keys: RANGE_KEYS,
             history_start: self.pass.history_start.max(1),
@@ -269,6 +266,9 @@ impl ReplicaCheck {
 
 impl Replicas for ReplicaCheck {
     type Error = Option<Reason>;
+
+    /// The index can thus be as far ahead as a connection may take.
+    const INDEX_TIMEOUT: Duration = CONNECT_TIMEOUT.saturating_mul(2);
 
     async fn applied_index(&self) -> u64 {
         self.node.raft.metrics().committed

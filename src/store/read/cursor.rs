@@ -18,7 +18,7 @@ use crate::index::{IndexEntry, IndexError, IndexView, ScanRange, ValueLocation};
 
 /// Maximum number of keys that one seek in the index returns.
 const BATCH_KEYS_MAX: usize = 2048;
-/// The same for the bytes of these keys and of their inline values.
+/// Maximum size of these keys and of their inline values, in bytes.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Upper bound of the bytes that a message adds to a key and its value.
 const ROW_OVERHEAD_BYTES: u64 = 64;
@@ -69,8 +69,11 @@ pub struct KeyScan {
 /// What follows a piece.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rest {
-    /// More rows. The value of the first one has this length.
-    Rows(u64),
+    /// More rows.
+    Rows {
+        /// Length of the value of the next row.
+        value_len: u64,
+    },
     /// A limit of the scan is reached, and more rows exist.
     BeyondLimit,
     /// The range has ended.
@@ -122,7 +125,7 @@ impl Cursor {
             let is_first = bytes == 0;
             bytes += key_len + value_len + ROW_OVERHEAD_BYTES;
             if bytes > bytes_max && !is_first {
-                return Ok(Rest::Rows(value_len));
+                return Ok(Rest::Rows { value_len });
             }
             let row = match &mut self.values {
                 Some(values) => values.pop()?.map(ValueRow::into_key_value),
@@ -140,7 +143,7 @@ impl Cursor {
     pub fn rest(&mut self, is_canceled: &dyn Fn() -> bool) -> Result<Rest, StoreError> {
         Ok(self
             .peek(is_canceled)?
-            .map_or(self.end, |(_, value_len)| Rest::Rows(value_len)))
+            .map_or(self.end, |(_, value_len)| Rest::Rows { value_len }))
     }
 
     /// Returns the lengths of the next key and of its value.
@@ -243,8 +246,9 @@ mod tests {
                 rows_left,
                 bytes_left,
             };
-            let (mut cursor, mut values, mut rest) = (Cursor::scan(scan, false), Vec::new(), Rest::Rows(0));
-            while let Rest::Rows(_) = rest {
+            let (mut cursor, mut values, mut rest) =
+                (Cursor::scan(scan, false), Vec::new(), Rest::Rows { value_len: 0 });
+            while let Rest::Rows { .. } = rest {
                 rest = cursor
                     .read_piece(1000, &|| false, |row| values.push(row.value))
                     .unwrap();

@@ -14,7 +14,6 @@ use nezha_api::v1::{
     Consistency, DeleteRequest, GetRequest, PipelineRequest, PipelineResponse, Precondition, PutRequest,
     pipeline_response,
 };
-use nezha_client;
 use nezha_client::{Client, ClientError, ClientOptions};
 use nezha_jepsen::cluster::{Cluster, Conn, block_on, tls};
 use tokio::sync::mpsc;

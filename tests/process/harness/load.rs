@@ -8,7 +8,7 @@ use nezha_api::v1::{Consistency, Row, ScanRequest};
 use nezha_jepsen::cluster::{Cluster, Node, eventually, tls};
 use nezha_jepsen::run::finals::{self, Extent};
 use nezha_jepsen::run::load::{self, Plan};
-use nezha_jepsen::run::replicas::{self, Replicas};
+use nezha_jepsen::run::replicas::{self, ReplicaVerdict};
 use nezha_jepsen::workload::{Recorder, SizeOf, Workload, Writes};
 use tokio::runtime::Handle;
 
@@ -148,7 +148,7 @@ pub async fn assert_same_on_every_node(cluster: &Cluster) -> Vec<Row> {
     let compared = replicas::compare(&addresses(cluster.started_nodes()))
         .await
         .unwrap();
-    assert!(matches!(compared, Replicas::Equal { .. }), "{compared:?}");
+    assert!(matches!(compared, ReplicaVerdict::Equal { .. }), "{compared:?}");
     let all = ScanRequest {
         consistency: Consistency::Stale as i32,
         ..ScanRequest::default()

@@ -9,8 +9,12 @@ use crate::gate::call_context::CallContext;
 
 /// Converts the error with which a response leaves the server. tonic or the admission may have created it.
 pub fn convert_error(response: Response<Body>) -> Response<Body> {
-    match Status::from_header_map(response.headers()) {
-        Some(status) if status.code() != Code::Ok => convert(status.into()).into_http(),
+    // An error without a reason keeps its metadata.
+    match Status::from_header_map(response.headers())
+        .filter(|status| status.code() != Code::Ok)
+        .map(CallError::from)
+    {
+        Some(error) if error.reason.is_some() => convert(error).into_http(),
         _ => response,
     }
 }

@@ -150,14 +150,14 @@ impl KvHandler {
     ) -> Result<(), CallError> {
         let (kv, account) = (self.clone(), call.account.clone());
         let start = move |is_canceled: &dyn Fn() -> bool| RunningScan::start(kv, account, plan, is_canceled);
-        let mut scan = self.readers.run_cancelable(call, start).await??;
+        let mut scan = self.readers.run_reserved(start).await??;
         loop {
             if let Some(message) = scan.message.take() {
                 // The caller notices if the client has disconnected.
                 let _ = queue.send(message).await;
                 sent_key.clone_from(&scan.last_key);
             }
-            let Rest::Rows(value_len) = scan.rest else {
+            let Rest::Rows { value_len } = scan.rest else {
                 return Ok(());
             };
             let mut long_value = None;
@@ -173,7 +173,7 @@ impl KvHandler {
                 planted!("scan-two-revisions" => scan.continue_in_newest_state());
                 scan.read_message(is_canceled).map(|()| scan)
             };
-            scan = self.readers.run_cancelable(call, next).await??;
+            scan = self.readers.run_reserved(next).await??;
         }
     }
 }
@@ -235,7 +235,7 @@ impl RunningScan {
             message: None,
             rows: 0,
         };
-        if !matches!(scan.rest, Rest::Rows(value_len) if value_len > scan.kv.scan_chunk_bytes) {
+        if !matches!(scan.rest, Rest::Rows { value_len } if value_len > scan.kv.scan_chunk_bytes) {
             scan.read_message(is_canceled)?;
         }
         Ok(scan)
@@ -259,7 +259,7 @@ impl RunningScan {
             });
         self.rest = rest.map_err(|error| self.kv.responder.store_error(&error))?;
         let (done, more) = (
-            !matches!(self.rest, Rest::Rows(_)),
+            !matches!(self.rest, Rest::Rows { .. }),
             self.rest == Rest::BeyondLimit,
         );
         let parts = match self.plan.range_stream {

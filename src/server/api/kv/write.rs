@@ -57,7 +57,10 @@ impl KvHandler {
     pub async fn put(&self, put: PutRequest, call: CallContext) -> Result<PutResponse, CallError> {
         let command = self.put_command(put, &call)?;
         let result = self.proposer.write(command, call).await?;
-        Ok(put_response(Some(self.responder.header(result.revision)), &result).into())
+        Ok(put_response(
+            Some(self.responder.header(result.revision)),
+            &result,
+        ))
     }
 
     /// Deletes one key.
@@ -68,6 +71,9 @@ impl KvHandler {
     ) -> Result<DeleteResponse, CallError> {
         let command = self.delete_command(delete, &call)?;
         let result = self.proposer.write(command, call).await?;
-        Ok(delete_response(Some(self.responder.header(result.revision)), &result).into())
+        Ok(delete_response(
+            Some(self.responder.header(result.revision)),
+            &result,
+        ))
     }
 }

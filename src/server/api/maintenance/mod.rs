@@ -407,7 +407,7 @@ impl MaintenanceHandler {
 
     pub async fn hash(&self, request: HashRequest, call: CallContext) -> Result<HashResponse, CallError> {
         self.readiness.check_local_read()?;
-        Ok(self.hasher.hash(request, &call).await?)
+        self.hasher.hash(request, &call).await
     }
 
     pub async fn purge(&self, request: PurgeRequest, call: CallContext) -> Result<PurgeResponse, CallError> {

@@ -153,7 +153,7 @@ impl TxnHandler {
         writer.write(&layout.head).await?;
         for range in layout.ranges {
             writer.write(&range.before).await?;
-            let (mut pairs, mut rest) = (range.pairs, Rest::Rows(0));
+            let (mut pairs, mut rest) = (range.pairs, Rest::Rows { value_len: 0 });
             while rest != Rest::Nothing {
                 // The thread holds the permits, because it continues if the client disconnects.
                 let permits = permits.clone();

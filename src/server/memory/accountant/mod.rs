@@ -17,8 +17,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::connection::{ClientId, Connection, Count, Counted};
 use super::fair_share::{Demand, ShortageRounds};
-use super::ledger::{Grant, Ledger, PURPOSES, Purpose, RESERVE_SHARE};
-use super::limits::Limits;
+use super::ledger::{Grant, MemoryLedger, PURPOSES, Purpose, RESERVE_SHARE};
+use super::limits::ClientLimits;
 use crate::platform::{Mutex, MutexGuard};
 
 /// Memory of a connection without calls, in bytes.
@@ -55,7 +55,7 @@ pub struct Accountant {
     last_number: AtomicU64,
     accounts: Mutex<BTreeMap<ClientId, Weak<OpenAccount>>>,
     /// By the id of the user.
-    user_limits: Mutex<BTreeMap<u64, Limits>>,
+    user_limits: Mutex<BTreeMap<u64, ClientLimits>>,
     rounds: Mutex<ShortageRounds>,
     /// The last result of [`Accountant::share`], and its time.
     last_share: Mutex<Option<(u64, Instant)>>,
@@ -68,7 +68,7 @@ type Position = (bool, u64, u64);
 
 #[derive(Default)]
 struct AccountantState {
-    ledger: Ledger,
+    ledger: MemoryLedger,
     queues: [BTreeMap<Position, Waiter>; PURPOSES],
     arrivals: u64,
     /// The smallest of the tasks that were served since the last round.
@@ -92,7 +92,7 @@ impl Accountant {
             budget,
             wait,
             state: Mutex::new(AccountantState {
-                ledger: Ledger::new(budget),
+                ledger: MemoryLedger::new(budget),
                 ..AccountantState::default()
             }),
             is_exhausted: AtomicBool::new(false),
@@ -144,7 +144,7 @@ impl Accountant {
     }
 
     /// Returns the limits that all connections of a user share.
-    pub fn user_limits(&self, user_id: u64) -> Limits {
+    pub fn user_limits(&self, user_id: u64) -> ClientLimits {
         self.user_limits.lock().entry(user_id).or_default().clone()
     }
 
@@ -163,7 +163,7 @@ impl Accountant {
         let bytes = self.lease_bytes.get().map_or(0, |bytes| bytes());
         let mut state = self.state.lock();
         let old = self.counted_lease_bytes.swap(bytes, Ordering::Relaxed);
-        state.ledger.resize(Grant::of(Purpose::LongLived), old, bytes);
+        state.ledger.resize(Grant::of(Purpose::Fixed), old, bytes);
         let used = state.ledger.used;
         self.serve_waiters(state);
         used

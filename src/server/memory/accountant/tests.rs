@@ -43,7 +43,7 @@ fn cut_off<const N: usize>(accounts: &[Account; N]) -> Vec<usize> {
 #[tokio::test(start_paused = true)]
 async fn a_lone_connection_uses_the_whole_budget_and_is_not_cut_off_for_its_own_calls() {
     let all @ [lone, other] = &accounts();
-    let _idle = other.charge(Purpose::LongLived, 1);
+    let _idle = other.charge(Purpose::Fixed, 1);
     let permits: Vec<_> = std::iter::from_fn(|| lone.try_acquire(Purpose::Response, MIB)).collect();
     assert_eq!(permits.len() as u64 * MIB, BUDGET);
     let refused = acquire(lone, MIB).await.unwrap_err();
