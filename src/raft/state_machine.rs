@@ -196,7 +196,8 @@ async fn apply_batch(machine: &StateMachine, batch: Vec<Item>) -> io::Result<()>
         entries.push(entry_to_vlog(entry));
         responders.push(responder);
     }
-    planted!("apply-before-commit" => super::planted_bugs::respond_to_applied(store, &mut entries, &mut responders));
+    planted!("apply-before-commit" =>
+        super::planted_bugs::respond_to_applied(store, &mut entries, &mut responders));
     // openraft saves the committed log id before it applies entries. It is absent only in tests without Raft.
     if let (Some(committed), Some(last)) = (store.log().committed(), entries.last()) {
         assert!(

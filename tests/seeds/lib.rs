@@ -53,7 +53,6 @@ fn reason(output: &Output) -> String {
 
 /// Runs `test` in a child process for each of [`SEEDS`]. It must fail with the planted `bug`, and pass
 /// without it.
-#[allow(clippy::print_stdout, reason = "the test runner captures the output")]
 pub fn is_caught(bug: &str, test: &str) {
     for seed in SEEDS {
         let without = run(test, seed, None);

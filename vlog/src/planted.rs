@@ -1,7 +1,7 @@
 //! The list of planted bugs. The environment variable `NEZHA_PLANTED_BUG` enables one by its name.
 //!
-//! A search for the name finds its line in the product. A file `planted_bugs.rs` next to it has the logic that
-//! does not fit in this line.
+//! A search for the name finds its line in the product. A file `planted_bugs.rs` next to it has the logic
+//! that does not fit in this line.
 
 use std::io::Write;
 use std::sync::LazyLock;

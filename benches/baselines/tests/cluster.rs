@@ -8,9 +8,10 @@
     reason = "the lint's exception for tests does not reach helpers; a failed unwrap is a failed test"
 )]
 
-use std::time::Instant;
+use std::process::Command;
+use std::time::{Duration, Instant};
 
-use nezha_jepsen::cluster::programs::{program, run};
+use nezha_jepsen::cluster::programs::program;
 use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE};
 use serde_json::Value;
 
@@ -20,12 +21,15 @@ const KEYS: &str = "200";
 /// Runs kvctl, and returns its JSON output, or its messages if it fails.
 fn kvctl(cluster: &Cluster, arguments: &str) -> Result<Value, String> {
     let endpoints = Vec::from_iter(cluster.nodes.iter().map(|node| node.client.as_str()));
-    let line = format!("--endpoints {} {arguments}", endpoints.join(","));
-    let args = Vec::from_iter(line.split(' '));
-    match run(&program("kvctl"), &args, SERVING_PATIENCE) {
-        (0, out, _) => Ok(serde_json::from_str(&out).unwrap()),
-        failed => Err(format!("{arguments}: {failed:?}")),
+    let done = Command::new(program("kvctl"))
+        .args(arguments.split(' '))
+        .env("KVCTL_ENDPOINTS", endpoints.join(","))
+        .output()
+        .unwrap();
+    if !done.status.success() {
+        return Err(format!("{arguments}: {done:?}"));
     }
+    Ok(serde_json::from_slice(&done.stdout).unwrap())
 }
 
 /// Waits until the cluster is healthy, and returns its status.
@@ -36,6 +40,7 @@ fn wait_ready(cluster: &Cluster) -> Value {
             Ok(status) => return status,
             Err(error) => assert!(Instant::now() < end, "{error}"),
         }
+        std::thread::sleep(Duration::from_millis(100));
     }
 }
 

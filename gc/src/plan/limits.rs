@@ -4,9 +4,10 @@ use super::segment_stat::{SegmentStat, to_per_mille};
 
 /// Limits that decide when gc runs, and how much one job collects.
 ///
-/// The defaults come from simulations, see the table in `plan/tests/scenarios.rs`. A data set that is overwritten 5
-/// times, uniform and zipfian, in stores of 32 to 1024 segments, takes less than 1.9 times its live bytes.
-/// Its write amplification is 1.8 to 2.25, the log included, if scans read all of it, and less without scans.
+/// The defaults come from simulations, see the table in `plan/tests/scenarios.rs`. A data set that is
+/// overwritten 5 times, uniform and zipfian, in stores of 32 to 1024 segments, takes less than 1.9 times its
+/// live bytes. Its write amplification is 1.8 to 2.25, the log included, if scans read all of it, and less
+/// without scans.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
     /// Gc collects a segment with at least this much garbage per 1000 bytes. Default 700, range 50 to 1000.

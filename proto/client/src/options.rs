@@ -11,8 +11,9 @@ pub struct ClientOptions {
     /// Timeout of a call with all its attempts. For a scan: of each chunk. For a watch: of starting and of
     /// resuming. Default 10 s.
     ///
-    /// Calls may take longer: a large request has [more time](nezha_api::transfer_time) after it has connected,
-    /// and no call ends while its connection transfers data. [`ClientOptions::deadline`] is a strict limit.
+    /// Calls may take longer: a large request has [more time](nezha_api::transfer_time) after it has
+    /// connected, and no call ends while its connection transfers data. [`ClientOptions::deadline`] is a
+    /// strict limit.
     pub timeout: Duration,
     /// Time at which all calls end. Default: none.
     pub deadline: Option<Instant>,

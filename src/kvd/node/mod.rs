@@ -76,7 +76,7 @@ pub fn run(config: Config, parts: NodeParts) -> Result<(), NodeError> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("kvd")
-        // Each open scan occupies a thread, and must not delay apply and reads.
+        // Each scan or hash may occupy a thread, and must not delay apply and reads.
         .max_blocking_threads(nezha_server::SCAN_THREADS_MAX + BLOCKING_THREADS_SPARE)
         .thread_keep_alive(THREAD_KEEP_ALIVE)
         .build()

@@ -169,7 +169,9 @@ struct RoundRunner {
 impl RoundRunner {
     async fn leader_round(self: Arc<Self>) -> RoundResult {
         let raft = &self.raft;
-        planted!("stale-read-deposed" => if let Some(at) = planted_bugs::unconfirmed(raft).await? { return Ok(at) });
+        planted!("stale-read-deposed" => if let Some(at) = planted_bugs::unconfirmed(raft).await? {
+            return Ok(at);
+        });
         let by_nearest = async {
             let leader = LeaderState::read(raft).await?;
             leader

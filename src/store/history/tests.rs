@@ -1,6 +1,6 @@
 //! Goal: each revision that is not compacted can be read exactly as it was, and the live bytes stay exact.
-//! Method: a store on RocksDB is compared with a copy of its rows at each revision. `store/tests/metamorphic.rs`
-//! adds crashes and snapshots.
+//! Method: a store on RocksDB is compared with a copy of its rows at each revision.
+//! `store/tests/metamorphic.rs` adds crashes and snapshots.
 
 mod bump;
 mod counterexamples;

@@ -182,6 +182,7 @@ fn replaced_store_stays_readable_while_pinned_with_rocksdb() {
     // The log continues after the snapshot, even after a restart: `installed_at` allows the short log.
     drop(node);
     let mut node = open();
+    node.history.insert(SNAPSHOT_AT, new_rows.clone());
     node.store
         .log()
         .purge(id(SNAPSHOT_AT), Box::new(|done| done.unwrap()))

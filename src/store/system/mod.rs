@@ -1,8 +1,8 @@
 //! The system table: all replicated state besides keys, history and the applied state.
 //!
 //! It is an ordered map from (table, key) to bytes. Index engines, apply's batch, snapshots and hashes treat
-//! its rows as opaque. A new kind of state needs one file in this folder, with a type that implements `SystemRow`
-//! and the functions that apply its requests, and one line in `TABLES`.
+//! its rows as opaque. A new kind of state needs one file in this folder, with a type that implements
+//! `SystemRow` and the functions that apply its requests, and one line in `TABLES`.
 
 pub(crate) mod alarm;
 pub mod auth;

@@ -176,7 +176,7 @@ impl Fixture {
 
     /// Appends a random put or delete.
     pub fn write(&mut self, rng: &mut StdRng) {
-        self.write_key(&KeyWrite::random(rng));
+        self.write_key(&KeyWrite::random(rng, 5));
     }
 
     /// Returns the expected rows after the last write.

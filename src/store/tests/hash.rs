@@ -1,7 +1,7 @@
 //! Goal: the hash depends on each field of each key, and not on the locations of values. It covers exactly
 //! the requested log index, even while entries are applied.
-//! Method: golden values, and one change per field; the node without Raft of `tests/fixture.rs`, before and after
-//! gc, and with another inline limit; threads that request future log indices.
+//! Method: golden values, and one change per field; the node without Raft of `tests/fixture.rs`, before and
+//! after gc, and with another inline limit; threads that request future log indices.
 
 use std::ops::{Bound, ControlFlow};
 use std::sync::mpsc;

@@ -18,9 +18,9 @@ pub(crate) struct KeyWrite(pub Vec<u8>, pub Option<Vec<u8>>);
 
 impl KeyWrite {
     /// Values are small or large, and keys are reused.
-    pub fn random(rng: &mut StdRng) -> KeyWrite {
+    pub fn random(rng: &mut StdRng, delete_once_in: i32) -> KeyWrite {
         let key = format!("key-{}", rng.random_range(0..30)).into_bytes();
-        if rng.random_range(0..5) == 0 {
+        if rng.random_range(0..delete_once_in) == 0 {
             return KeyWrite(key, None);
         }
         let len = [

@@ -153,9 +153,10 @@ fn requires_test(meta: &Meta) -> bool {
         Meta::List(list) if list.path.is_ident("cfg") || list.path.is_ident("all") => list
             .parse_args_with(Punctuated::<Meta, Token![,]>::parse_terminated)
             .is_ok_and(|conditions| conditions.iter().any(requires_test)),
-        Meta::NameValue(pair) => matches!(
-        &pair.value, syn::Expr::Lit(syn::ExprLit { lit: syn::Lit::Str(name), .. }) if name.value() == "testing"
-        ),
+        Meta::NameValue(syn::MetaNameValue {
+            value: syn::Expr::Lit(feature),
+            ..
+        }) => matches!(&feature.lit, syn::Lit::Str(name) if name.value() == "testing"),
         _ => meta.path().is_ident("test"),
     }
 }

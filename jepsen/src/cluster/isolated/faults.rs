@@ -167,10 +167,10 @@ impl IsolatedCluster {
         Ok(disk.has_failed()? && process.has_logged("removing the staged snapshot"))
     }
 
-    /// Undoes [`IsolatedCluster::disk_errors`]: kills the member and moves it to a working disk with all durable data
-    /// of the failing one, as if the blocks were copied to a new device. All data before the last successful
-    /// fsync is included, and nothing that existed only in the page cache. The member must then be started
-    /// again.
+    /// Undoes [`IsolatedCluster::disk_errors`]: kills the member and moves it to a working disk with all
+    /// durable data of the failing one, as if the blocks were copied to a new device. All data before the
+    /// last successful fsync is included, and nothing that existed only in the page cache. The member must
+    /// then be started again.
     ///
     /// Returns whether the disk was a failing one.
     pub fn disk_sound(&mut self, i: usize) -> Result<bool> {

@@ -23,7 +23,8 @@ impl Client {
         self.call_unary(kind, TxnServiceMethods::TXN, request).await
     }
 
-    /// Reads a range of keys; see [`prefix_range`](crate::prefix_range). For large ranges, use [`Client::scan`].
+    /// Reads a range of keys; see [`prefix_range`](crate::prefix_range). For large ranges, use
+    /// [`Client::scan`].
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, ClientError> {
         let kind = if request.serializable {
             CallKind::StaleRead

@@ -1,7 +1,7 @@
 //! The parts of the etcd v3 API that differ from `nezha.v1`: error texts, members and maintenance calls.
 //!
-//! Keys and leases have the same messages in both APIs, so `server/api/txn/` and `server/api/lease/mod.rs` serve
-//! both.
+//! Keys and leases have the same messages in both APIs, so `server/api/txn/` and `server/api/lease/mod.rs`
+//! serve both.
 
 mod cluster;
 pub mod errors;

@@ -42,8 +42,8 @@ impl LeaseHandler {
             )
             .await?;
         let (responses, receiver) = mpsc::channel(1);
-        // In a task: the connection does not poll the stream of a client that stops reading, and a lease cannot
-        // expire during its renewal.
+        // In a task: the connection does not poll the stream of a client that stops reading, and a lease
+        // cannot expire during its renewal.
         tokio::spawn(isolate(async move {
             let result = tokio::select! {
                 biased;
@@ -60,8 +60,8 @@ impl LeaseHandler {
         Ok(batches.try_flatten().boxed())
     }
 
-    /// Renews leases until the end of `requests`. A batch has the requests that have arrived during the previous
-    /// one.
+    /// Renews leases until the end of `requests`. A batch has the requests that have arrived during the
+    /// previous one.
     async fn renew_all(
         &self,
         gate: &Gate,

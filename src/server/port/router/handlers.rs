@@ -313,9 +313,10 @@ impl Registry {
             call.unary(move |request, mut call| async move {
                 let mut authorization = services.gate.admit(method.with(&request), &mut call).await?;
                 let waits = (method.access)(&request) == Access::Watch;
+                let lock_call = LockCall::new(services.locks.clone(), call);
                 tokio::select! {
                     biased;
-                    reply = handler(LockCall::new(services.locks.clone(), call), request) => reply.map(R::into_admitted),
+                    reply = handler(lock_call, request) => reply.map(R::into_admitted),
                     error = authorization.revoked(), if waits => Err(error),
                 }
             })

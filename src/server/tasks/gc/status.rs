@@ -12,7 +12,8 @@ use super::worker::{GcWorker, JobProgress};
 use crate::space::write_admission::{Space, WriteStalls};
 
 impl GcWorker {
-    /// Returns the current state, without header and name. Blocking: may read the key ranges of sorted segments.
+    /// Returns the current state, without header and name. Blocking: may read the key ranges of sorted
+    /// segments.
     pub fn status(&self) -> Result<GcStatusResponse, StoreError> {
         let purgeable = self.purgeable();
         let StoreStats {

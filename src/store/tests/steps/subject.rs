@@ -142,7 +142,7 @@ impl Subject {
 
 /// Syncs and applies a random write, which counts as acknowledged after the sync.
 pub fn write(node: &mut Fixture, model: &Mutex<Promised>, rng: &mut StdRng) {
-    let (write, index) = (KeyWrite::random(rng), node.last() + 1);
+    let (write, index) = (KeyWrite::random(rng, 6), node.last() + 1);
     let rows = write.after(lock(model).rows(), index);
     lock(model).history().insert(index, rows);
     node.command(write.command());

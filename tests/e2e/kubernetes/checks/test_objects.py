@@ -57,7 +57,7 @@ def test_secrets(cluster):
 def test_large_objects(cluster):
     """80 objects of 1 MB are stored, changed, listed and watched.
 
-    The list comes from the watch cache. In `restart_apiserver`, the store returns all these objects in one response.
+    The list comes from the watch cache. In `test_restart_apiserver`, the store returns all these objects in one response.
     """
     api = cluster.api
     path = api.create_namespace("large") + "/configmaps"

@@ -37,7 +37,7 @@ def test_events_in_second_cluster(cluster):
                 event_ttl="1h",
                 # Events never have a watch cache, and the other caches delay the start.
                 watch_cache="false",
-                # The check `second_apiserver` must not find an address that this API server has published.
+                # `test_second_apiserver` must not find an address that this API server has published.
                 endpoint_reconciler_type="none",
             )
             verify(cluster.apis["b"], first, second)

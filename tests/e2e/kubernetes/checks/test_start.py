@@ -34,7 +34,7 @@ def test_first_watches(cluster):
         api.post(path, make("a"))
         api.post(path, make("b"))
         equal([key[1] for _, key, _ in api.events_until(path, start, "b")], ["a", "b"], f"events of {kind}")
-    # The check `compaction` needs an old page of a list.
+    # `test_compaction` needs an old page of a list.
     cluster.first_page = api.get("/api/v1/podtemplates", limit=1)["metadata"]
 
 

@@ -4,15 +4,17 @@
 
 use std::time::Instant;
 
+use futures::future::join_all;
 use nezha_api::etcd::kv_client::KvClient;
 use nezha_api::etcd::request_op::Request as Operation;
 use nezha_api::etcd::watch_request::RequestUnion;
 use nezha_api::etcd::{DeleteRangeRequest, PutRequest, RangeRequest, WatchCreateRequest, WatchRequest};
+use nezha_api::v1::HashRequest;
 use nezha_api::v1::maintenance_service_client::MaintenanceServiceClient;
-use nezha_api::v1::{HashRequest, ScanRequest};
 use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on};
 use nezha_jepsen::neighbour::Window;
 use rustix::process::Signal;
+use tokio::task::JoinSet;
 
 use super::connections::{TICK, call, connect};
 use super::stage::{GROWTH_BYTES_MAX, metric, small_cluster};
@@ -170,23 +172,27 @@ fn the_threads_of_a_burst_end_although_other_clients_read() {
     let threads = || std::fs::read_dir(&tasks).unwrap().count();
     block_on(async {
         let conn = node.conn();
-        for n in 0..5 {
-            conn.put_surely(format!("large/{n}"), vec![7; 1 << 20]).await;
+        for first in (0..10_000).step_by(100) {
+            join_all((first..first + 100).map(|n| conn.put_surely(format!("key/{n}"), ""))).await;
         }
         let (threads_max, started) = (threads() + EXTRA_THREADS_MAX, Instant::now());
-        let mut neighbour = connect(&node.client, Window::Zero).await;
-        // Each unread scan occupies a thread.
-        while threads() < threads_max + EXTRA_THREADS_MAX {
-            assert!(started.elapsed() < SERVING_PATIENCE, "the scans do not start");
-            call(
-                &mut neighbour,
-                "/nezha.v1.KvService/Scan",
-                &ScanRequest::default(),
-                true,
-            );
-            neighbour.exchange(TICK).await.unwrap();
+        // Each of these ranges occupies a thread while it visits all keys.
+        let filtered = RangeRequest {
+            key: "k".into(),
+            range_end: "l".into(),
+            min_mod_revision: i64::MAX,
+            ..RangeRequest::default()
+        };
+        let mut burst = JoinSet::new();
+        for _ in 0..48 {
+            let (mut client, range) = (KvClient::new(conn.channel()), filtered.clone());
+            burst.spawn(async move { while client.range(range.clone()).await.is_ok() {} });
         }
-        drop(neighbour);
+        while threads() < threads_max + EXTRA_THREADS_MAX {
+            assert!(started.elapsed() < SERVING_PATIENCE, "the burst does not start");
+            tokio::time::sleep(TICK).await;
+        }
+        burst.shutdown().await;
         let empty = RangeRequest {
             key: "a".into(),
             range_end: "b".into(),
