@@ -53,11 +53,18 @@ spec:
             summary: "The keys of {{ $labels.instance }} differ from others, and no majority shows which are correct; keep all data"
 
         - alert: NezhaDiskAlmostFull
-          expr: nezha_disk_free_bytes / nezha_disk_reserve_bytes < 3
+          expr: nezha_disk_used_ratio > 0.85 or nezha_disk_free_bytes / nezha_disk_reserve_bytes < 3
           for: 5m
           labels: {severity: warning}
           annotations:
             summary: "{{ $labels.instance }} will soon reject writes for lack of disk space"
+
+        - alert: NezhaHistoryShortened
+          expr: nezha_history_shortened == 1
+          for: 1m
+          labels: {severity: warning}
+          annotations:
+            summary: "{{ $labels.instance }} has shortened the history for lack of space"
 
         - alert: NezhaWritesRejected
           expr: rate(nezha_write_stalls_total{action="rejected"}[5m]) > 0
