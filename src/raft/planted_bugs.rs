@@ -8,8 +8,8 @@ use nezha_vlog as vlog;
 use nezha_vlog::{Command, Payload, RecordRef, SegmentId, ValueRef};
 use openraft::storage::ApplyResponder;
 
-use super::types::codec::{entry_from_vlog, invalid_data, max_node_id};
-use super::types::{Entry, TypeConfig};
+use super::types::TypeConfig;
+use super::types::codec::{invalid_data, max_node_id};
 
 /// Converts an entry that may not be durable yet for apply, with all values inline.
 fn with_inline_values(mut entry: vlog::Entry) -> vlog::Entry {
@@ -33,13 +33,12 @@ fn with_inline_values(mut entry: vlog::Entry) -> vlog::Entry {
 }
 
 /// `flush-without-log`: entries for apply, without waiting for the log.
-pub(crate) fn undurable_entries(log: &vlog::Log, range: std::ops::Range<u64>) -> io::Result<Vec<Entry>> {
+pub(crate) fn undurable_entries(
+    log: &vlog::Log,
+    range: std::ops::Range<u64>,
+) -> io::Result<Vec<vlog::Entry>> {
     let entries = log.entries(range, u64::MAX).map_err(invalid_data)?;
-    entries
-        .into_iter()
-        .map(with_inline_values)
-        .map(entry_from_vlog)
-        .collect()
+    Ok(entries.into_iter().map(with_inline_values).collect())
 }
 
 /// `apply-before-commit`: applies entries that are being appended.

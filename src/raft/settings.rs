@@ -53,7 +53,11 @@ impl RaftSettings {
             // The log reader limits requests by bytes.
             max_payload_entries: 4096,
             enable_pre_vote: Some(true),
-            // A restored leader could serve stale reads if the committed index was not synced.
+            // A member that restarts receives entries again after at most the longest of these pauses.
+            backoff: Some("50ms 100ms 200ms 200ms 200ms".to_owned()),
+            // While this queue of commits is full, Raft neither sends nor answers heartbeats.
+            state_machine_channel_size: Some(1 << 16),
+            // A restarted leader would otherwise start an election without a pre-vote, and depose its successor.
             enable_leader_restore: Some(false),
             // Otherwise a member that lost its log could rejoin unnoticed, and a quorum could lose committed
             // entries.

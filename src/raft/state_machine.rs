@@ -6,12 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use futures::stream::Fuse;
-use futures::{FutureExt, Stream, StreamExt};
+use futures::{Stream, StreamExt};
+use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
-use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::oneshot;
 
+use super::log::reader::{LogReader, placeholder};
+use super::log::storage::LogStore;
 use super::log::wait_for_space::{SpaceRetry, fatal, retry_until_space};
 use super::log::write_stages::WriteStages;
 use super::log::writer::to_io;
@@ -20,7 +21,7 @@ use super::types::codec::{
     decode_membership, entry_to_vlog, log_id_from_vlog, max_node_id, stored_membership,
 };
 use super::types::errors::stop_unsupported;
-use super::types::{LogId, NodeId, SnapshotMeta, StoredMembership, TypeConfig};
+use super::types::{Entry, LogId, NodeId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::metrics::APPLY_SECONDS;
 use nezha_store::index::IndexError;
 use nezha_store::{ApplyContext, ApplyResult, FatalCause, Store};
@@ -28,10 +29,8 @@ use nezha_store::{ApplyContext, ApplyResult, FatalCause, Store};
 /// openraft with this state machine.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
-/// Maximum number of entries in a write batch.
+/// Maximum number of entries in a write batch. The log reader limits their bytes.
 const BATCH_ENTRIES: usize = 512;
-/// Maximum memory of the entries in a write batch, in bytes; the last entry may exceed it.
-const BATCH_BYTES: u64 = 4 << 20;
 
 /// First and longest pause before a failed flush is retried. It doubles after each failure.
 const FLUSH_RETRY_PAUSE: Duration = Duration::from_secs(1);
@@ -77,25 +76,20 @@ pub struct StateMachine {
     /// Whether openraft has started, and has read its initial state.
     is_started: Arc<AtomicBool>,
     stages: Arc<WriteStages>,
+    reader: LogReader,
 }
 
 impl StateMachine {
-    /// Creates the state machine of an open store. `stages`: see [`LogStore::stages`].
-    ///
-    /// [`LogStore::stages`]: super::log::storage::LogStore::stages
-    pub fn new(
-        store: Arc<Store>,
-        applier: Arc<dyn Applier>,
-        policy: FlushPolicy,
-        stages: Arc<WriteStages>,
-    ) -> Self {
+    /// Creates the state machine of an open store, which applies the entries of `log`.
+    pub fn new(store: Arc<Store>, applier: Arc<dyn Applier>, policy: FlushPolicy, log: &LogStore) -> Self {
         Self {
             store,
             applier,
             policy,
             flushing: Arc::new(AtomicBool::new(false)),
             is_started: Arc::default(),
-            stages,
+            stages: log.stages(),
+            reader: log.reader(),
         }
     }
 
@@ -118,6 +112,23 @@ impl StateMachine {
             )
             .map_err(to_io)?;
         rx.await.map_err(io::Error::other)?.map_err(to_io)
+    }
+
+    /// Takes the first entries of `pending`, and reads them from the log if they are placeholders.
+    async fn take_batch(&self, pending: &mut Vec<Entry>) -> io::Result<Vec<nezha_vlog::Entry>> {
+        let Some(first) = pending.first().filter(|first| first.payload == placeholder()) else {
+            return Ok(pending.drain(..).map(entry_to_vlog).collect());
+        };
+        let range = first.log_id.index..first.log_id.index + pending.len() as u64;
+        let entries = self.reader.durable_entries(range).await?;
+        for (entry, expected) in entries.iter().zip(pending.drain(..entries.len())) {
+            assert_eq!(
+                log_id_from_vlog(entry.log_id),
+                expected.log_id,
+                "I13: a committed entry has changed"
+            );
+        }
+        Ok(entries)
     }
 
     /// Starts a flush in the background if the policy requires one and none is running.
@@ -155,47 +166,14 @@ pub(super) fn was_removed(store: &Store, id: NodeId) -> io::Result<bool> {
     Ok(membership.get_node(&id).is_none())
 }
 
-/// An entry and the responder of its proposal.
-type Item = Result<EntryResponder<TypeConfig>, io::Error>;
-
-/// Returns the available entries, up to the limits of a batch. Waits for the first one; None at the end.
-async fn next_batch(entries: &mut Fuse<impl Stream<Item = Item> + Unpin>) -> Option<Vec<Item>> {
-    let mut next = entries.next().await;
-    let mut batch = Vec::new();
-    let mut bytes = 0;
-    while let Some(item) = next {
-        bytes += memory_bytes(&item);
-        batch.push(item);
-        next = if batch.len() < BATCH_ENTRIES && bytes < BATCH_BYTES {
-            entries.next().now_or_never().flatten()
-        } else {
-            None
-        };
-    }
-    (!batch.is_empty()).then_some(batch)
-}
-
-/// Memory that a command needs, in bytes. Other entries are small.
-fn memory_bytes(item: &Item) -> u64 {
-    match item {
-        Ok((entry, _)) => match &entry.payload {
-            EntryPayload::Normal(command) => command.size(),
-            _ => 0,
-        },
-        Err(_) => 0,
-    }
-}
-
 /// Applies one batch and sends the results to the responders.
-async fn apply_batch(machine: &StateMachine, batch: Vec<Item>) -> io::Result<()> {
+#[cfg_attr(not(feature = "testing"), expect(unused_mut, reason = "for a planted bug"))]
+async fn apply_batch(
+    machine: &StateMachine,
+    mut entries: Vec<nezha_vlog::Entry>,
+    mut responders: Vec<Option<ApplyResponder<TypeConfig>>>,
+) -> io::Result<()> {
     let StateMachine { store, stages, .. } = machine;
-    let mut entries = Vec::with_capacity(batch.len());
-    let mut responders: Vec<Option<ApplyResponder<TypeConfig>>> = Vec::with_capacity(batch.len());
-    for item in batch {
-        let (entry, responder) = item?;
-        entries.push(entry_to_vlog(entry));
-        responders.push(responder);
-    }
     planted!("apply-before-commit" =>
         super::planted_bugs::respond_to_applied(store, &mut entries, &mut responders));
     // openraft saves the committed log id before it applies entries. It is absent only in tests without Raft.
@@ -283,9 +261,15 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut entries = entries.fuse();
-        while let Some(batch) = next_batch(&mut entries).await {
-            apply_batch(self, batch).await?;
+        let mut chunks = entries.ready_chunks(BATCH_ENTRIES);
+        while let Some(chunk) = chunks.next().await {
+            let (mut pending, mut responders): (Vec<_>, Vec<_>) =
+                chunk.into_iter().collect::<io::Result<_>>()?;
+            while !pending.is_empty() {
+                let entries = self.take_batch(&mut pending).await?;
+                let later = responders.split_off(entries.len());
+                apply_batch(self, entries, std::mem::replace(&mut responders, later)).await?;
+            }
         }
         self.flush_if_due();
         Ok(())
@@ -331,54 +315,5 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             retry_until_space(&self.store, "flush index", flush).await?;
         }
         SnapshotStream::open(&self.store).await
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use bytes::Bytes;
-    use futures::stream;
-    use nezha_vlog::{RecordRef, SegmentId, ValueRef};
-
-    use super::*;
-    use crate::types::Entry;
-
-    fn item(index: u64, value_len: usize) -> Item {
-        let record = RecordRef {
-            is_delete: false,
-            key: Bytes::from_static(b"key"),
-            value_ref: ValueRef {
-                segment: SegmentId::new(1),
-                offset: 0,
-                value_len: value_len as u32,
-            },
-            inline: Some(Bytes::from(vec![0; value_len])),
-        };
-        let entry = Entry {
-            log_id: log_id_from_vlog(nezha_vlog::LogId::new(1, 1, index)),
-            payload: EntryPayload::Normal(nezha_vlog::Command::WithoutValues {
-                request: Bytes::new(),
-                records: vec![record],
-            }),
-        };
-        Ok((entry, None))
-    }
-
-    #[tokio::test]
-    async fn a_batch_ends_at_its_limits_or_if_no_entry_is_available() {
-        let small = (0..BATCH_ENTRIES as u64 + 3).map(|index| item(index, 1));
-        let large = (0..5).map(|index| item(1000 + index, 3 << 19));
-        let late = stream::once(async {
-            tokio::task::yield_now().await;
-            item(2000, 1)
-        });
-        let mut entries = stream::iter(small.chain(large)).chain(Box::pin(late)).fuse();
-        let mut sizes = Vec::new();
-        while let Some(batch) = next_batch(&mut entries).await {
-            sizes.push(batch.len());
-        }
-        // 3 small and 3 large entries reach the byte limit. Then follow the remaining entries, and the late
-        // one.
-        assert_eq!(sizes, [BATCH_ENTRIES, 6, 2, 1]);
     }
 }

@@ -99,7 +99,7 @@ impl Storage {
         };
         let inline = store.options().inline_value_max;
         let log = LogStore::new(store.log().clone(), durable, inline, Some(store.clone()));
-        let machine = StateMachine::new(store.clone(), store.clone(), FlushPolicy::default(), log.stages());
+        let machine = StateMachine::new(store.clone(), store.clone(), FlushPolicy::default(), &log);
         (
             Storage {
                 fs,

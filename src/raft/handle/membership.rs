@@ -89,8 +89,7 @@ impl RaftHandle {
     /// commit needs a majority of the old voters and a majority of the new ones.
     ///
     /// Each change starts with this call, and is checked against the returned status, which has no joint
-    /// configuration. Otherwise openraft would end the joint configuration with the next change, and could
-    /// keep a removed voter as a learner.
+    /// configuration.
     pub async fn complete_change(&self) -> Result<RaftStatus, AdminError> {
         loop {
             let metrics = self.metrics();

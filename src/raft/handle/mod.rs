@@ -111,8 +111,7 @@ impl RaftHandle {
             let (durable_purge, corruption) = (log.durable_purge(), log.corruption());
             let durable_term = log.durable_term();
             let catch_up_limiter = log.catch_up_limiter();
-            let state_machine =
-                StateMachine::new(store.clone(), applier, settings.flush.clone(), log.stages());
+            let state_machine = StateMachine::new(store.clone(), applier, settings.flush.clone(), &log);
             let stages = log.stages();
             let is_started = state_machine.is_started();
             let transfer_limits = TransferLimits::new(

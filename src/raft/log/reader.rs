@@ -1,4 +1,7 @@
 //! `RaftLogReader`: complete entries for replication, keys and value locations for apply.
+//!
+//! openraft loads up to 2,048 entries of any size before it applies them. It therefore receives only
+//! placeholders, and the state machine reads the entries in batches of a limited size.
 
 use std::fmt::Debug;
 use std::io;
@@ -8,21 +11,19 @@ use std::time::Duration;
 
 use futures::Stream;
 use futures::stream;
-use nezha_vlog::{Log, Seq};
-use openraft::OptionalSend;
+use nezha_vlog::{Command, Log, Seq};
 use openraft::storage::RaftLogReader;
+use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::catch_up_limiter::{CatchUpLimiter, REPLICATION_BYTES};
 use super::writer::to_io;
 use crate::types::codec::{entry_from_vlog, invalid_data, log_id_from_vlog, vote_from_vlog};
-use crate::types::{Entry, LogId, TypeConfig, Vote};
+use crate::types::{Entry, LogId, Membership, TypeConfig, Vote};
 use nezha_store::Executor;
 use nezha_store::{Store, StoreError};
 
-/// Maximum number of entries that apply reads at once.
-const APPLY_ENTRIES: u64 = 512;
 /// Maximum time that replication waits at a corrupt entry that is not applied. A repair cannot purge it, and
 /// no other member may have it. Raft then stops, so that the others elect a leader.
 const UNAPPLIED_TIMEOUT: Duration = Duration::from_secs(30);
@@ -40,6 +41,14 @@ pub struct LogReader {
     catch_up_limiter: CatchUpLimiter,
     /// Since when all reads of unapplied entries for replication have found corruption.
     corrupt_since: Option<Instant>,
+}
+
+/// The payload of a placeholder. No real command lacks both a request and a record.
+pub(crate) fn placeholder() -> EntryPayload<Command, Membership> {
+    EntryPayload::Normal(Command::WithoutValues {
+        request: bytes::Bytes::new(),
+        records: Vec::new(),
+    })
 }
 
 /// First corruption that a reader found in the log. openraft stops on it, but keeps only its text.
@@ -124,7 +133,7 @@ impl LogReader {
     /// wait compares submission sequences, because a log index can be truncated and written again.
     ///
     /// Errors: the log writer stopped, or the first entry is missing, because apply must never skip one.
-    async fn durable_entries(&self, range: Range<u64>) -> io::Result<Vec<Entry>> {
+    pub(crate) async fn durable_entries(&self, range: Range<u64>) -> io::Result<Vec<nezha_vlog::Entry>> {
         planted!("flush-without-log" => return crate::planted_bugs::undurable_entries(&self.log, range));
         let first = range.start;
         let seq = self.log.seq_of(range.clone()).map_err(to_io)?;
@@ -146,7 +155,7 @@ impl LogReader {
                 entries.len()
             )));
         }
-        entries.into_iter().map(entry_from_vlog).collect()
+        Ok(entries)
     }
 
     /// Runs a disk read on a blocking thread. Errors: the runtime is shutting down.
@@ -183,7 +192,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
             range.start += some.len() as u64;
             entries.extend(some);
         }
-        Ok(entries)
+        entries.into_iter().map(entry_from_vlog).collect()
     }
 
     async fn entries_stream<RB>(
@@ -195,7 +204,6 @@ impl RaftLogReader<TypeConfig> for LogReader {
     {
         let start = range.start_bound().cloned();
         let range = self.clamp(range);
-        let reader = self.clone();
         // Apply must never skip an entry, so a range that starts with purged entries is an error.
         let purged = matches!(start, Bound::Included(start) if start < range.start && !range.is_empty());
         let refused = purged.then(|| {
@@ -205,21 +213,13 @@ impl RaftLogReader<TypeConfig> for LogReader {
             )))
         });
         let range = if purged { range.end..range.end } else { range };
-        let chunks = stream::unfold((reader, range), |(reader, range)| async move {
-            if range.is_empty() {
-                return None;
-            }
-            let end = range.end.min(range.start.saturating_add(APPLY_ENTRIES));
-            match reader.durable_entries(range.start..end).await {
-                Ok(entries) => {
-                    let next = range.start + entries.len() as u64;
-                    Some((entries.into_iter().map(Ok).collect(), (reader, next..range.end)))
-                }
-                Err(error) => Some((vec![Err(error)], (reader, range.end..range.end))),
-            }
+        let placeholders = self.log.log_ids(range).into_iter().map(|log_id| {
+            Ok(Entry {
+                log_id: log_id_from_vlog(log_id),
+                payload: placeholder(),
+            })
         });
-        let entries = futures::StreamExt::flat_map(chunks, stream::iter::<Vec<Result<Entry, io::Error>>>);
-        futures::StreamExt::chain(stream::iter(refused), entries)
+        stream::iter(refused.into_iter().chain(placeholders))
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {

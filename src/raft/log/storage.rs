@@ -53,6 +53,11 @@ impl LogStore {
         self.reader.corruption()
     }
 
+    /// Returns a reader for the state machine.
+    pub(crate) fn reader(&self) -> LogReader {
+        self.reader.clone()
+    }
+
     /// Stages of the last writes. The state machine must record theirs.
     pub(crate) fn stages(&self) -> Arc<WriteStages> {
         self.stages.clone()

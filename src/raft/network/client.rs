@@ -16,10 +16,10 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderError, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 
@@ -28,7 +28,6 @@ use super::failures::PeerFailures;
 use super::identity::PeerIdentity;
 use super::inflights::Inflights;
 use super::read_calls::ReadCalls;
-use super::scoped_stream::scoped;
 use crate::leader_contact::LeaderContact;
 use crate::log::purge_limit::PurgeLimit;
 use crate::metrics::{PEER_ROUND_TRIP_SECONDS, PEER_SEND_FAILURES};
@@ -42,14 +41,10 @@ use crate::types::{MemberAddrs, NodeId, TypeConfig, Vote};
 /// Maximum bytes in flight to one follower. One request is always allowed.
 const WINDOW_BYTES: u64 = 8 << 20;
 
-/// First and longest pause after an append stream failed to open. It doubles after each failure. openraft
-/// pauses only when the stream requests the next message, which never happens if the stream does not open.
-const REOPEN_PAUSE: Duration = Duration::from_millis(50);
-const REOPEN_PAUSE_MAX: Duration = Duration::from_millis(200);
-
-/// Maximum number of consecutive append streams without progress before a pause. openraft opens a stream for
+/// Maximum number of consecutive append streams without progress before this pause. openraft opens a stream for
 /// each step when it searches for the last entry that both logs have.
 const STREAMS_WITHOUT_PROGRESS_MAX: u32 = 32;
+const REOPEN_PAUSE: Duration = Duration::from_millis(200);
 
 /// Timeout of a check whether a member is reachable.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -164,7 +159,6 @@ impl NetworkFactory {
 struct Outage {
     since: Instant,
     logged: Option<Instant>,
-    pause: Duration,
 }
 
 impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
@@ -258,17 +252,14 @@ impl PeerClient {
     async fn stream_append_pipelined<'s, S>(
         &'s mut self,
         input: S,
-    ) -> Result<
-        BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>,
-        RPCError<TypeConfig>,
-    >
+    ) -> Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         // Without this pause, openraft would retry in a busy loop if the peer always rejects the entries, for
         // example because it lost acknowledged entries.
         if self.streams_without_progress.fetch_add(1, Ordering::Relaxed) >= STREAMS_WITHOUT_PROGRESS_MAX {
-            tokio::time::sleep(REOPEN_PAUSE_MAX).await;
+            tokio::time::sleep(REOPEN_PAUSE).await;
         }
         let inflights = Arc::new(Inflights::new(WINDOW_BYTES));
         let (purge_limit, contact) = (self.network.purge_limit.clone(), self.network.contact.clone());
@@ -295,15 +286,10 @@ impl PeerClient {
                 ))
             }
         });
-        let (outbound, guard) = scoped(Box::pin(outbound));
-        let inbound = match self.open_append_stream(outbound).await {
-            Ok(inbound) => inbound,
-            Err(error) => {
-                drop(guard);
-                self.pause_after_failure(&error).await;
-                return Err(error);
-            }
-        };
+        // The connection would otherwise keep the requests open after the responses are dropped.
+        let (guard, dropped) = oneshot::channel::<()>();
+        let opened = self.open_append_stream(outbound.take_until(dropped)).await;
+        let inbound = opened.inspect_err(|error| self.log_outage(error))?;
         if let Some(outage) = self.outage.take() {
             let seconds = outage.since.elapsed().as_secs_f64();
             tracing::info!(
@@ -358,13 +344,12 @@ impl PeerClient {
         Ok(opened.into_inner())
     }
 
-    /// Pauses before the next append stream, and logs the outage once per interval.
-    async fn pause_after_failure(&mut self, error: &RPCError<TypeConfig>) {
+    /// Logs a failure to open an append stream, once per interval.
+    fn log_outage(&mut self, error: &RPCError<TypeConfig>) {
         let (now, addr) = (Instant::now(), self.addr());
         let outage = self.outage.get_or_insert(Outage {
             since: now,
             logged: None,
-            pause: REOPEN_PAUSE,
         });
         if outage
             .logged
@@ -373,9 +358,6 @@ impl PeerClient {
             outage.logged = Some(now);
             tracing::warn!(peer = self.target, addr, %error, "peer unreachable, retrying");
         }
-        let pause = outage.pause;
-        outage.pause = (pause * 2).min(REOPEN_PAUSE_MAX);
-        tokio::time::sleep(pause).await;
     }
 }
 
@@ -414,17 +396,12 @@ fn append_to_peer(
     purge_limit: &PurgeLimit,
     contact: &LeaderContact,
 ) -> peer::AppendRequest {
-    // openraft reads the commit after it has checked the leadership. A commit of a later leader does not
-    // cover the entries of this request, which that leader may have overwritten (see OPENRAFT.md).
-    let leader_commit = request
-        .leader_commit
-        .filter(|commit| commit.leader_id <= request.vote.leader_id);
     peer::AppendRequest {
         purge_limit: purge_limit.get(),
         lacks_quorum: contact.lacks_quorum(),
         vote: Some(vote_to_peer(&request.vote)),
         prev_log_id: request.prev_log_id.as_ref().map(log_id_to_peer),
-        leader_commit: leader_commit.as_ref().map(log_id_to_peer),
+        leader_commit: request.leader_commit.as_ref().map(log_id_to_peer),
         entries: request.entries.into_iter().map(entry_to_peer).collect(),
     }
 }
@@ -436,8 +413,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let last = rpc.entries.last().map(|e| e.log_id).or(rpc.prev_log_id);
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let is_heartbeat = rpc.entries.is_empty();
         let message = append_to_peer(rpc, &self.network.purge_limit, &self.network.contact);
         let mut client = self.rpc(ConnectionClass::Control)?;
@@ -455,25 +431,19 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let round_trips = &self.network.read_calls.round_trips;
             round_trips.lock().insert(self.target, sent.elapsed());
         }
-        Ok(
-            match append_result(response).map_err(|e| self.network_error(e))? {
-                Ok(matched) if matched == last => AppendEntriesResponse::Success,
-                Ok(matched) => AppendEntriesResponse::PartialSuccess(matched),
-                Err(StreamAppendError::Conflict(at)) => {
-                    // A heartbeat contains the last log id that the member has acknowledged to this leader.
-                    if is_heartbeat && self.network.identity.lost_log(self.target) {
-                        tracing::error!(
-                            peer = self.target,
-                            entry = %at,
-                            "peer lost log entries that it had acknowledged: its data directory is an \
-                             older copy"
-                        );
-                    }
-                    AppendEntriesResponse::Conflict
-                }
-                Err(StreamAppendError::HigherVote(vote)) => AppendEntriesResponse::HigherVote(vote),
-            },
-        )
+        let result = append_result(response).map_err(|e| self.network_error(e))?;
+        // A heartbeat contains the last log id that the member has acknowledged to this leader.
+        if let Err(AppendError::Conflict { log_id, .. }) = &result
+            && is_heartbeat
+            && self.network.identity.lost_log(self.target)
+        {
+            tracing::error!(
+                peer = self.target,
+                entry = %log_id,
+                "peer lost log entries that it had acknowledged: its data directory is an older copy"
+            );
+        }
+        Ok(result)
     }
 
     fn stream_append<'s, S>(
@@ -482,10 +452,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         option: RPCOption,
     ) -> BoxFuture<
         's,
-        Result<
-            BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>,
-            RPCError<TypeConfig>,
-        >,
+        Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>,
     >
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
@@ -566,6 +533,3 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         }))
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -1,17 +1,15 @@
-//! Messages between members. `client` sends requests, `server` and `heartbeat` handle them, and `identity`
-//! verifies the other member.
+//! Messages between members. `client` sends requests, `server` handles them, and `identity` verifies the
+//! other member.
 
 pub mod call_stream;
 mod client;
 mod connections;
 mod failures;
-mod heartbeat;
 mod identity;
 mod inflights;
 mod read_calls;
 pub mod read_index;
 mod read_quorum;
-mod scoped_stream;
 mod server;
 
 pub(crate) use client::NetworkFactory;

@@ -10,15 +10,13 @@ use nezha_api::peer;
 use nezha_api::peer::peer_service_server::PeerService;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::call_stream;
 use super::failures::PeerFailures;
-use super::heartbeat::LeaderConfirmation;
 use super::identity::PeerIdentity;
 use crate::leader_contact::LeaderContact;
 use crate::log::conflict;
@@ -43,7 +41,7 @@ struct Running {
     store: Arc<Store>,
     snapshot_receiver: SnapshotReceiver,
     purge_limit: PurgeLimit,
-    leader_confirmation: LeaderConfirmation,
+    failures: PeerFailures,
     contact: LeaderContact,
     reads: ReadIndex,
 }
@@ -85,13 +83,12 @@ impl PeerServer {
     ) -> Result<(), &'static str> {
         let snapshot_receiver =
             SnapshotReceiver::new(store.clone(), Arc::new(raft.clone()), TransferTimeouts::DEFAULT);
-        let leader_confirmation = LeaderConfirmation::new(raft.clone(), store.log().clone(), failures);
         let running = Running {
             raft,
             store,
             snapshot_receiver,
             purge_limit,
-            leader_confirmation,
+            failures,
             contact,
             reads,
         };
@@ -148,16 +145,23 @@ fn append_request(message: peer::AppendRequest) -> io::Result<AppendEntriesReque
     Ok(request)
 }
 
-fn append_response(result: StreamAppendResult<TypeConfig>) -> peer::AppendResponse {
+fn append_response(result: AppendResult<TypeConfig>) -> peer::AppendResponse {
     use peer::append_response::Result as Response;
+    let mut conflict_hint = Vec::new();
     let result = match result {
         Ok(log_id) => Response::Matched(peer::Matched {
             log_id: log_id.as_ref().map(log_id_to_peer),
         }),
-        Err(StreamAppendError::Conflict(at)) => Response::Conflict(log_id_to_peer(&at)),
-        Err(StreamAppendError::HigherVote(vote)) => Response::HigherVote(vote_to_peer(&vote)),
+        Err(AppendError::Conflict { log_id, hint }) => {
+            conflict_hint.extend(hint.iter().flat_map(|hint| &hint.log_ids).map(log_id_to_peer));
+            Response::Conflict(log_id_to_peer(&log_id))
+        }
+        Err(AppendError::HigherVote(vote)) => Response::HigherVote(vote_to_peer(&vote)),
     };
-    peer::AppendResponse { result: Some(result) }
+    peer::AppendResponse {
+        result: Some(result),
+        conflict_hint,
+    }
 }
 
 async fn read_index(running: Arc<Running>, from: NodeId, vote: peer::Vote) -> peer::ReadIndexResponse {
@@ -176,7 +180,9 @@ fn vote_request(message: peer::VoteRequest) -> io::Result<VoteRequest<TypeConfig
         vote_from_peer(message.vote)?,
         message.last_log_id.map(log_id_from_peer),
     );
-    request.leadership_transfer = message.leader_transfer;
+    if message.transfer_from.is_some() {
+        request.leadership_transfer_from = Some(vote_from_peer(message.transfer_from)?);
+    }
     Ok(request)
 }
 
@@ -348,16 +354,10 @@ impl PeerService for PeerServer {
         let from = self.identity.check(request.metadata())?;
         let running = self.running()?;
         let request = append_from_peer(running, request.into_inner())?;
-        if running.leader_confirmation.confirm(&request) {
-            let response = append_response(Ok(request.prev_log_id));
-            return Ok(self.identity.respond(from, response));
+        let result = running.raft.append_entries(request).await.map_err(fatal)?;
+        if result.is_ok() {
+            running.failures.clear_all();
         }
-        let mut responses = Box::pin(running.raft.stream_append(stream::iter([request])));
-        let result = responses
-            .next()
-            .await
-            .ok_or_else(|| Status::unavailable("Raft stopped"))?
-            .map_err(fatal)?;
         Ok(self.identity.respond(from, append_response(result)))
     }
 
@@ -387,11 +387,16 @@ impl PeerService for PeerServer {
         request: Request<peer::VoteRequest>,
     ) -> Result<Response<peer::VoteResponse>, Status> {
         let from = self.identity.check(request.metadata())?;
-        let request = vote_request(request.into_inner()).map_err(malformed)?;
-        if request.leadership_transfer {
-            self.running()?.contact.expect_successor();
+        let (running, message) = (self.running()?, request.into_inner());
+        let mut request = vote_request(message).map_err(malformed)?;
+        if message.leader_transfer {
+            running.contact.expect_successor();
+            // A member of 0.2.0 does not state which leader has transferred leadership to it.
+            request
+                .leadership_transfer_from
+                .get_or_insert_with(|| SnapshotInstaller::vote(&running.raft));
         }
-        let response = self.running()?.raft.vote(request).await.map_err(fatal)?;
+        let response = running.raft.vote(request).await.map_err(fatal)?;
         Ok(self.identity.respond(from, vote_response(&response)))
     }
 

@@ -63,7 +63,7 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, tempfile::TempDir> for Builder 
         let store = Arc::new(store);
         // Without a store that limits purges, because the suite purges entries that it never applied.
         let log = LogStore::new(store.log().clone(), durable, 128, None);
-        let machine = StateMachine::new(store.clone(), store.clone(), FlushPolicy::default(), log.stages());
+        let machine = StateMachine::new(store.clone(), store.clone(), FlushPolicy::default(), &log);
         Ok((dir, log, Machine(machine, store)))
     }
 }

@@ -9,7 +9,7 @@ use nezha_api::peer;
 use nezha_vlog as vlog;
 use openraft::EntryPayload;
 use openraft::impls::leader_id_adv::LeaderId;
-use openraft::raft::{StreamAppendError, StreamAppendResult, VoteRequest, VoteResponse};
+use openraft::raft::{AppendError, AppendResult, ConflictHint, VoteRequest, VoteResponse};
 use prost::Message;
 
 use super::{Entry, LogId, MemberAddrs, Membership, StoredMembership, TypeConfig, Vote};
@@ -285,15 +285,19 @@ pub(crate) fn entry_bytes(entry: &Entry) -> u64 {
     }
 }
 
-pub(crate) fn append_result(response: peer::AppendResponse) -> io::Result<StreamAppendResult<TypeConfig>> {
+pub(crate) fn append_result(response: peer::AppendResponse) -> io::Result<AppendResult<TypeConfig>> {
     use peer::append_response::Result as Response;
+    let hint = Vec::from_iter(response.conflict_hint.into_iter().map(log_id_from_peer));
     match response
         .result
         .ok_or_else(|| invalid_data("append response has no result"))?
     {
         Response::Matched(matched) => Ok(Ok(matched.log_id.map(log_id_from_peer))),
-        Response::Conflict(at) => Ok(Err(StreamAppendError::Conflict(log_id_from_peer(at)))),
-        Response::HigherVote(vote) => Ok(Err(StreamAppendError::HigherVote(vote_from_peer(Some(vote))?))),
+        Response::Conflict(at) => Ok(Err(AppendError::Conflict {
+            log_id: log_id_from_peer(at),
+            hint: (!hint.is_empty()).then(|| ConflictHint::new(hint)),
+        })),
+        Response::HigherVote(vote) => Ok(Err(AppendError::HigherVote(vote_from_peer(Some(vote))?))),
     }
 }
 
@@ -301,7 +305,8 @@ pub(crate) fn vote_to_message(request: &VoteRequest<TypeConfig>) -> peer::VoteRe
     peer::VoteRequest {
         vote: Some(vote_to_peer(&request.vote)),
         last_log_id: request.last_log_id.as_ref().map(log_id_to_peer),
-        leader_transfer: request.leadership_transfer,
+        leader_transfer: request.leadership_transfer_from.is_some(),
+        transfer_from: request.leadership_transfer_from.as_ref().map(vote_to_peer),
     }
 }
 

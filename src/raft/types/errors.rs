@@ -2,7 +2,7 @@
 
 use std::io;
 
-use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, ForwardToLeader, RaftError};
+use openraft::errors::{ChangeMembershipError, ClientWriteError, ForwardToLeader, RaftError};
 
 use super::{MemberAddrs, NodeId, TypeConfig};
 use nezha_store::Executor;
@@ -93,7 +93,7 @@ pub enum StartError {
     Writer(#[from] io::Error),
     /// Raft rejected the state on disk, or stopped immediately.
     #[error("starting Raft failed: {0}")]
-    Raft(#[from] Fatal<TypeConfig>),
+    Raft(openraft::errors::RaftError<TypeConfig, openraft::ConfigError>),
     /// A log entry or the index is corrupt. The text names file and offset.
     #[error("{0}. Next: {next}", next = nezha_store::data_dir::REPLACE_NODE)]
     Corruption(String),

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use openraft::errors::Fatal;
-use openraft::raft::linearizable_read::{Linearizer, ReadLogId};
+use openraft::raft::linearizable_read::Linearizer;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 
@@ -30,7 +30,7 @@ pub(super) async fn unconfirmed(raft: &Raft) -> Result<Option<u64>, ReadError> {
     let Some(committed) = believed.await.map_err(stopped)? else {
         return Ok(None);
     };
-    let unasked = Linearizer::new(me, ReadLogId::from_log_id(committed), None);
+    let unasked = Linearizer::new(me, committed, Some(committed), None);
     unasked.await_ready(raft).await.map_err(stopped)?;
     Ok(Some(committed.index))
 }
