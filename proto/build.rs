@@ -52,6 +52,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "nezha/v1/kv.proto",
         "nezha/v1/history.proto",
         "nezha/v1/import.proto",
+        "nezha/v1/outcome.proto",
         "nezha/v1/watch.proto",
         "nezha/v1/pipeline.proto",
         "nezha/v1/cluster.proto",

@@ -43,6 +43,9 @@ pub use generated::nezha::peer::v1 as peer;
 /// The .proto files of the client API, as an encoded `FileDescriptorSet`.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
+/// Metadata with an encoded [`v1::WriteId`].
+pub const WRITE_ID_HEADER: &str = "nezha-write-id-bin";
+
 /// Highest configurable limit on the size of a value, in bytes.
 pub const VALUE_BYTES_CEILING: usize = 64 << 20;
 

@@ -13,16 +13,17 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{Config, Instant as _, RaftMetrics, ServerState};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::types::{NodeId, TypeConfig, Vote};
+use super::types::{LeaderId, NodeId, TypeConfig, Vote};
 
 /// Number of timeouts for which a member expects the successor of a leader that resigns. An election follows
 /// a failed transfer.
 const TRANSFER_TIMEOUTS: u32 = 4;
 
-/// Interval at which a waiting request checks whether there is a new leader.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(25);
+/// How often in each timeout a waiting request checks whether this member still has a leader.
+const LEADER_CHECKS: u32 = 8;
 
 /// Contact of this member with its leader, or of this leader with its majority. Clones share it.
 #[derive(Clone)]
@@ -30,6 +31,7 @@ pub(super) struct LeaderContact {
     timeout: Duration,
     metrics: Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>>,
     state: Arc<Mutex<ContactState>>,
+    changed: Arc<Notify>,
 }
 
 #[derive(Default)]
@@ -47,6 +49,7 @@ impl LeaderContact {
             timeout: Duration::from_millis(2 * config.election_timeout_max),
             metrics: Arc::default(),
             state: Arc::default(),
+            changed: Arc::default(),
         }
     }
 
@@ -56,36 +59,41 @@ impl LeaderContact {
     }
 
     /// Returns the leader that this member has; `None` if it has none.
-    pub(super) fn leader(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<NodeId> {
-        let leader = metrics.current_leader?;
-        planted!("stale-read-deposed" => return Some(leader));
-        planted!("read-index-reused" => return Some(leader));
-        let is_confirmed = if leader == metrics.id {
-            self.has_quorum(metrics)
-        } else {
-            let last_append = self.state.lock().last_append;
-            last_append
-                .is_some_and(|(vote, at)| vote.leader_id.node_id == leader && at.elapsed() <= self.timeout)
-        };
-        is_confirmed.then_some(leader)
+    pub(super) fn leader(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<LeaderId> {
+        let voted = metrics.vote.leader_id;
+        planted!("stale-read-deposed" => return metrics.current_leader.map(|_| voted));
+        planted!("read-index-reused" => return metrics.current_leader.map(|_| voted));
+        match self.state.lock().last_append {
+            // Raft adopts a later leader only after a sync, which may hang.
+            Some((vote, at)) if vote.leader_id >= voted => {
+                (at.elapsed() <= self.timeout).then_some(vote.leader_id)
+            }
+            _ => (metrics.current_leader == Some(metrics.id) && self.has_quorum(metrics)).then_some(voted),
+        }
     }
 
     /// Like [`LeaderContact::leader`], with the current metrics.
     pub(super) fn current_leader(&self) -> Option<NodeId> {
-        self.leader(&self.metrics.get()?.borrow_watched())
+        Some(self.leader(&self.metrics.get()?.borrow_watched())?.node_id)
     }
 
     /// Waits until this member has another leader than `leader`, or has had none for two election timeouts.
     pub(super) async fn wait_replaced(&self, leader: NodeId) {
         let mut last_seen = Instant::now();
         loop {
-            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+            let changed = self.changed.notified();
             match self.current_leader() {
                 Some(current) if current == leader => last_seen = Instant::now(),
                 None if last_seen.elapsed() < self.timeout * 3 / 2 => {}
                 _ => return,
             }
+            let _ = tokio::time::timeout(self.timeout / LEADER_CHECKS, changed).await;
         }
+    }
+
+    /// Wakes the calls of [`LeaderContact::wait_replaced`].
+    pub(super) fn notify_change(&self) {
+        self.changed.notify_waiters();
     }
 
     fn has_quorum(&self, metrics: &RaftMetrics<TypeConfig>) -> bool {

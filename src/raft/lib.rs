@@ -32,8 +32,10 @@ pub use openraft::ServerState;
 pub use settings::RaftSettings;
 pub use snapshot::ChunkWriter;
 pub use state_machine::Applier;
+pub use state_machine::recent_writes::WriteOutcome;
 pub use types::codec::{decode_entries, encode_entries};
 pub use types::errors::{AdminError, EXIT_DATA_REFUSED, ReadError, StartError, WriteError};
+pub use types::rank::Handicap;
 pub use types::{MemberAddrs, NodeId, addr_problem};
 
 #[cfg(feature = "testing")]

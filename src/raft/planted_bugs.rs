@@ -1,4 +1,4 @@
-//! The planted bugs that apply entries too early.
+//! The planted bugs that apply entries too early, or acknowledge lost ones.
 
 use std::io;
 
@@ -10,6 +10,7 @@ use openraft::storage::ApplyResponder;
 
 use super::types::TypeConfig;
 use super::types::codec::{invalid_data, max_node_id};
+use super::types::errors::WriteError;
 
 /// Converts an entry that may not be durable yet for apply, with all values inline.
 fn with_inline_values(mut entry: vlog::Entry) -> vlog::Entry {
@@ -72,8 +73,21 @@ pub(crate) fn respond_to_applied(
     }
 }
 
+/// `write-lost-on-transfer`: reports a write whose entry was discarded as applied with the next revision.
+pub(crate) fn hide_loss(
+    store: &Store,
+    result: Result<ApplyResult, WriteError>,
+) -> Result<ApplyResult, WriteError> {
+    match (result, store.log().last_log_id()) {
+        (Err(WriteError::Unknown { .. }), Some(last)) if !store.log().is_poisoned() => {
+            Ok(written_at(store.index().revision() + 1, last.index + 1))
+        }
+        (result, _) => result,
+    }
+}
+
 /// Returns the result of a successful put.
-pub(super) fn written_at(revision: u64, log_index: u64) -> ApplyResult {
+fn written_at(revision: u64, log_index: u64) -> ApplyResult {
     let previous = None;
     Ok(CommandResult {
         revision,
@@ -82,6 +96,7 @@ pub(super) fn written_at(revision: u64, log_index: u64) -> ApplyResult {
             succeeded: true,
             operations: vec![OperationResult::Put { revision, previous }],
         },
+        lease: None,
         super_version: None,
         view: None,
     })

@@ -20,6 +20,8 @@ pub struct RaftSettings {
     pub snapshot_bytes_per_second: u64,
     /// Limit with which the leader switches the history on before a write, in bytes. Default 0: it stays off.
     pub history_bytes_max: u64,
+    /// Whether this member leads only if no other can. Default false.
+    pub is_tie_breaker: bool,
 }
 
 impl Default for RaftSettings {
@@ -31,6 +33,7 @@ impl Default for RaftSettings {
             message_bytes_max: 80 << 20,
             snapshot_bytes_per_second: 0,
             history_bytes_max: 0,
+            is_tie_breaker: false,
         }
     }
 }
@@ -57,7 +60,7 @@ impl RaftSettings {
             backoff: Some("50ms 100ms 200ms 200ms 200ms".to_owned()),
             // While this queue of commits is full, Raft neither sends nor answers heartbeats.
             state_machine_channel_size: Some(1 << 16),
-            // A restarted leader would otherwise start an election without a pre-vote, and depose its successor.
+            // A restarted leader would otherwise depose its successor, without a pre-vote.
             enable_leader_restore: Some(false),
             // Otherwise a member that lost its log could rejoin unnoticed, and a quorum could lose committed
             // entries.

@@ -91,15 +91,21 @@ impl Storage {
         let (durable, writer) = match durable {
             Some(durable) => (durable, Some(writer)),
             None => (
-                LogWriter::spawn(store.log(), writer, store.executor())
+                LogWriter::spawn(store.log(), writer, store.executor(), Arc::default())
                     .unwrap()
                     .durable(),
                 None,
             ),
         };
         let inline = store.options().inline_value_max;
-        let log = LogStore::new(store.log().clone(), durable, inline, Some(store.clone()));
-        let machine = StateMachine::new(store.clone(), store.clone(), FlushPolicy::default(), &log);
+        let log = LogStore::new(
+            store.log().clone(),
+            durable,
+            Arc::default(),
+            inline,
+            Some(store.clone()),
+        );
+        let machine = StateMachine::new(1, store.clone(), store.clone(), FlushPolicy::default(), &log);
         (
             Storage {
                 fs,

@@ -39,6 +39,8 @@ pub enum ProblemKind {
     Inconsistency,
     /// A member lacks disk space for puts, or for its log.
     DiskFull,
+    /// The disk of a member does not complete a write.
+    DiskHang,
     /// A member still replays its log.
     NotReady,
     /// An endpoint is not in the list of members.
@@ -99,6 +101,10 @@ impl ProblemKind {
             }
             Self::DiskFull => {
                 "Enlarge the disk, or remove other files from it. Never delete files of the data directory."
+            }
+            Self::DiskHang => {
+                "Check the disk of the member, and the log of its kernel. If the disk does not recover, stop \
+                 the member and replace it (docs/operating/recovery.md)."
             }
             Self::NotReady => "Wait until the member has caught up. It needs a leader for this.",
             Self::NotMember => "Check the address, and compare it with `kvctl member list`.",

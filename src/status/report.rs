@@ -326,6 +326,9 @@ impl MemberReport {
         } else if !status.disk_low.is_empty() {
             errors.push((DiskFull, status.disk_low.clone()));
         }
+        if !status.disk_hang.is_empty() {
+            errors.push((ProblemKind::DiskHang, status.disk_hang.clone()));
+        }
         if !status.ready {
             errors.push((NotReady, "not ready: still replaying the Raft log".into()));
         }

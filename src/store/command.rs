@@ -1,12 +1,14 @@
 //! Encodes and decodes the commands in the Raft log.
 //!
 //! Each write of keys is a transaction. A transaction that only puts or deletes one key has a compact form
-//! without a request, unless it has a user. In all other commands, the bytes that the log calls the request
-//! are:
+//! without a request, unless it has a user or a tag. In all other commands, the bytes that the log calls the
+//! request are:
 //!
 //! ```text
 //! length of the header (varint; 0: none), `nezha.log.v1.Header`, `nezha.log.v1.Request`
 //! ```
+//!
+//! A plain put with a tag has only the header.
 
 use std::borrow::Cow;
 use std::mem::take;
@@ -17,7 +19,7 @@ use nezha_api::etcd::compare::{CompareResult, CompareTarget, TargetUnion};
 use nezha_api::etcd::{self, DeleteRangeRequest, RangeRequest};
 use nezha_api::log::operation::Operation;
 use nezha_api::log::request::Request;
-use nezha_api::log::{self, Header, Import, Put, TokenKey, Txn};
+use nezha_api::log::{self, Header, Import, Put, TokenKey, Txn, WriteTag};
 use nezha_api::v1::ImportRequest;
 use nezha_vlog::{Command, Entry, Payload, RecordRef};
 use prost::Message;
@@ -37,49 +39,89 @@ static PLAIN_PUT: LazyLock<Request> = LazyLock::new(|| {
     ))
 });
 
+/// The fields of a command's header that depend on its call.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Author {
+    /// Apply checks the permissions of this caller.
+    pub caller: Caller,
+    /// Lets members recognize the write when they apply it. Needs [`feature_level::WRITE_IDS`].
+    pub tag: Option<WriteTag>,
+}
+
+impl From<Caller> for Author {
+    fn from(caller: Caller) -> Self {
+        Self { caller, tag: None }
+    }
+}
+
+impl From<&Header> for Author {
+    fn from(header: &Header) -> Self {
+        let caller = Caller {
+            user_id: header.user_id,
+            login_revision: header.login_revision,
+        };
+        Self {
+            caller,
+            tag: header.tag,
+        }
+    }
+}
+
 /// Returns the command for a request that a member makes itself. Apply does not check its permissions.
 pub fn request(request: Request) -> Command {
     request_of(Caller::MEMBER, request)
 }
 
-/// Returns the command for a request of `caller` without values.
-pub fn request_of(caller: Caller, request: Request) -> Command {
-    encode(caller, request, &[])
+/// Returns the command for a request of `author` without values.
+pub fn request_of(author: impl Into<Author>, request: Request) -> Command {
+    encode(author.into(), Some(request), &[])
 }
 
 /// Returns the command for a transaction, with the key and the value of each of its puts.
-pub fn txn(caller: Caller, txn: Txn, values: &[(Bytes, Bytes)]) -> Command {
-    if caller == Caller::ANONYMOUS
-        && let ([], [only], []) = (&*txn.compare, &*txn.success, &*txn.failure)
-    {
+pub fn txn(author: impl Into<Author>, txn: Txn, values: &[(Bytes, Bytes)]) -> Command {
+    let author = author.into();
+    let is_compact = author == Caller::ANONYMOUS.into();
+    if let ([], [only], []) = (&*txn.compare, &*txn.success, &*txn.failure) {
         match (&only.operation, values) {
             (Some(Operation::Put(put)), [(key, value)]) if *put == Put::default() => {
-                return Command::put(key, value);
+                if is_compact {
+                    return Command::put(key, value);
+                } else if author.tag.is_some() {
+                    return encode(author, None, values);
+                }
             }
             (Some(only @ Operation::DeleteRange(delete)), [])
-                if *only == delete_key(&delete.key) && delete.key.len() as u64 <= KEY_BYTES_MAX =>
+                if is_compact
+                    && *only == delete_key(&delete.key)
+                    && delete.key.len() as u64 <= KEY_BYTES_MAX =>
             {
                 return Command::delete(&delete.key);
             }
             _ => {}
         }
     }
-    encode(caller, Request::Txn(txn), values)
+    encode(author, Some(Request::Txn(txn)), values)
 }
 
 /// Returns the command for a put. `precondition`: the `mod_revision` that the key must have; 0 if it must not
 /// exist.
-pub fn put(caller: Caller, key: Bytes, value: Bytes, lease: i64, precondition: Option<u64>) -> Command {
+pub fn put(
+    author: impl Into<Author>,
+    key: Bytes,
+    value: Bytes,
+    lease: i64,
+    precondition: Option<u64>,
+) -> Command {
     let put = Operation::Put(Put {
         lease,
         ..Put::default()
     });
-    txn(caller, single_key_txn(&key, put, precondition), &[(key, value)])
+    txn(author, single_key_txn(&key, put, precondition), &[(key, value)])
 }
 
 /// Returns the command for a delete of one key. `precondition`: as in [`put`].
-pub fn delete(caller: Caller, key: &Bytes, precondition: Option<u64>) -> Command {
-    txn(caller, single_key_txn(key, delete_key(key), precondition), &[])
+pub fn delete(author: impl Into<Author>, key: &Bytes, precondition: Option<u64>) -> Command {
+    txn(author, single_key_txn(key, delete_key(key), precondition), &[])
 }
 
 /// Returns the command for a step of an import. Its keys and values become value records.
@@ -88,8 +130,8 @@ pub fn import(caller: Caller, mut request: ImportRequest, token_key: Option<Toke
     let values = Vec::from_iter(pairs.map(|pair| (take(&mut pair.key), take(&mut pair.value))));
     let request = Some(request);
     encode(
-        caller,
-        Request::Import(Box::new(Import { request, token_key })),
+        caller.into(),
+        Some(Request::Import(Box::new(Import { request, token_key }))),
         &values,
     )
 }
@@ -163,29 +205,40 @@ fn single_key_txn(key: &Bytes, write: Operation, precondition: Option<u64>) -> T
     txn
 }
 
-fn encode(caller: Caller, request: Request, values: &[(Bytes, Bytes)]) -> Command {
-    let level = feature_level::needed_by(&request);
+/// `request`: `None` for a plain put with a tag.
+fn encode(Author { caller, tag }: Author, request: Option<Request>, values: &[(Bytes, Bytes)]) -> Command {
+    let of_tag = tag.map(|_| feature_level::WRITE_IDS);
+    let level = of_tag.max(request.as_ref().map(feature_level::needed_by));
     let header = Header {
-        feature_level: if level > feature_level::FIRST { level } else { 0 },
+        feature_level: level.filter(|level| *level > feature_level::FIRST).unwrap_or(0),
         user_id: caller.user_id,
         login_revision: caller.login_revision,
+        tag,
     };
+    let request = log::Request { request };
     let mut bytes = Vec::with_capacity(1 + header.encoded_len() + request.encoded_len());
     header
         .encode_length_delimited(&mut bytes)
+        .and_then(|()| request.encode(&mut bytes))
         .expect("a vector grows");
-    request.encode(&mut bytes);
     Command::with_request(&bytes, values)
+}
+
+/// Returns the header in the request of a command; the default if it has no valid one.
+fn header_of(request: &[u8]) -> Header {
+    // A plain put must not pay for an error of the decoder.
+    let header = (!request.is_empty()).then(|| Header::decode_length_delimited(request));
+    header.and_then(Result::ok).unwrap_or_default()
+}
+
+/// Returns the author of a command with this request.
+pub fn author_of(request: &[u8]) -> Author {
+    Author::from(&header_of(request))
 }
 
 /// Returns the feature level that a command with this request needs.
 pub fn needed_level(request: &[u8]) -> u32 {
-    // A plain put must not pay for an error of the decoder.
-    let header = (!request.is_empty()).then(|| Header::decode_length_delimited(request));
-    let stated = header
-        .and_then(Result::ok)
-        .map_or(0, |header| header.feature_level);
-    stated.max(feature_level::FIRST)
+    header_of(request).feature_level.max(feature_level::FIRST)
 }
 
 /// Decodes the request of the command at `log_index`, which is not in the compact form.
@@ -193,17 +246,23 @@ pub fn needed_level(request: &[u8]) -> u32 {
 /// Errors: `UnsupportedLevel`; `UnknownRequest` if header or request have a field that this build does not
 /// know.
 pub fn decode_request(bytes: &Bytes, log_index: u64) -> Result<(Header, Request), IndexError> {
-    feature_level::check("a log entry", needed_level(bytes))?;
+    decode_parts(bytes, log_index).map(|(header, request)| (header, request.into_owned()))
+}
+
+fn decode_parts(bytes: &Bytes, log_index: u64) -> Result<(Header, Cow<'static, Request>), IndexError> {
     let unknown = || IndexError::UnknownRequest { log_index };
-    let mut rest = bytes.clone();
-    let header = Header::decode_length_delimited(&mut rest).map_err(|_| unknown())?;
-    let request = log::Request::decode(rest)
-        .ok()
-        .and_then(|decoded| decoded.request);
+    let header = Header::decode_length_delimited(&bytes[..]).map_err(|_| unknown())?;
+    feature_level::check("a log entry", header.feature_level)?;
     // The decoder skips unknown fields, which then makes a message shorter.
     let header_len = prost::length_delimiter_len(header.encoded_len()) + header.encoded_len();
+    if header.tag.is_some() && header_len == bytes.len() {
+        return Ok((header, Cow::Borrowed(&PLAIN_PUT)));
+    }
+    let mut rest = bytes.clone();
+    let request = Header::decode_length_delimited(&mut rest).and_then(|_| log::Request::decode(rest));
+    let request = request.ok().and_then(|decoded| decoded.request);
     let request = request.filter(|request| header_len + request.encoded_len() == bytes.len());
-    Ok((header, request.ok_or_else(unknown)?))
+    Ok((header, Cow::Owned(request.ok_or_else(unknown)?)))
 }
 
 /// Removes a private key of tokens from an entry with values, for a backup. Errors: as [`decode_request`].
@@ -215,17 +274,10 @@ pub fn redact(entry: &mut Entry) -> Result<(), IndexError> {
         let (header, mut request) = decode_request(&Bytes::copy_from_slice(command.request()), log_index)?;
         if token_key::redact_request(&mut request) {
             let values = Vec::from_iter(command.records().map(|record| (record.key, record.value)));
-            *command = encode(caller_of(&header), request, &values).seal(log_index);
+            *command = encode(Author::from(&header), Some(request), &values).seal(log_index);
         }
     }
     Ok(())
-}
-
-fn caller_of(header: &Header) -> Caller {
-    Caller {
-        user_id: header.user_id,
-        login_revision: header.login_revision,
-    }
 }
 
 /// A request, and the caller whose permissions it needs.
@@ -244,8 +296,8 @@ pub(super) fn decode(
         let delete = single_key_txn(&record.key, delete_key(&record.key), None);
         return Ok((Caller::ANONYMOUS, Cow::Owned(Request::Txn(delete))));
     }
-    let (header, request) = decode_request(request, log_index)?;
-    Ok((caller_of(&header), Cow::Owned(request)))
+    let (header, request) = decode_parts(request, log_index)?;
+    Ok((Author::from(&header).caller, request))
 }
 
 #[cfg(test)]
@@ -260,6 +312,31 @@ mod tests {
             6 + 24 + 3 + 5
         );
         assert_eq!(delete(Caller::ANONYMOUS, &"key".into(), None).size(), 6 + 24 + 3);
+    }
+
+    #[test]
+    fn a_plain_put_with_a_tag_has_only_a_header() {
+        let tag = Some(WriteTag {
+            client: 7,
+            sequence: 1,
+            member: 0,
+        });
+        let author = Author {
+            tag,
+            ..Author::default()
+        };
+        let command = put(author, "key".into(), "value".into(), 0, None);
+        let request = Bytes::copy_from_slice(command.request());
+        assert_eq!(
+            (request.len(), needed_level(&request)),
+            (16, feature_level::WRITE_IDS)
+        );
+        assert_eq!(author_of(&request), author);
+        assert_eq!(decode_request(&request, 1).unwrap().1, *PLAIN_PUT);
+        assert!(
+            decode_request(&Bytes::from_static(&[0]), 1).is_err(),
+            "without a tag"
+        );
     }
 
     #[test]

@@ -57,6 +57,14 @@ mod durability {
     pub(crate) mod uncommitted;
 }
 
+/// The leader dies, hangs or has a bad disk.
+mod failover {
+    mod calls;
+    pub(crate) mod leaders;
+    mod sites;
+    mod write_ids;
+}
+
 /// Corrupt files, replicas that differ, and recovery.
 mod integrity {
     mod corrupt_replica;
@@ -64,7 +72,7 @@ mod integrity {
     mod last_write;
     mod marks;
     pub(crate) mod older_copy;
-    mod recover;
+    pub(crate) mod recover;
     mod repair;
     mod repair_space;
     pub(crate) mod replicas;

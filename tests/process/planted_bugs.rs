@@ -16,6 +16,7 @@ use crate::backup::restore::cancels_old_watch;
 use crate::durability::flush_order::fault_after_cut;
 use crate::durability::sync_trace::early_acknowledgements;
 use crate::durability::uncommitted::visible_uncommitted;
+use crate::failover::leaders::is_deposed_by_firewall;
 use crate::harness::membership::describe;
 use crate::harness::random;
 use crate::integrity::corruption::{self, Conduct};
@@ -167,4 +168,10 @@ fn backup_gap_hidden_is_caught_by_a_deleted_file() {
         "bug not detected"
     );
     assert!(lists_missing_file(with_bug("")), "failed without the bug");
+}
+
+#[test]
+fn depose_alone_is_caught_by_a_firewall() {
+    let is_deposed = is_deposed_by_firewall(|cluster| plant("depose-alone", cluster));
+    assert!(is_deposed, "bug not detected");
 }

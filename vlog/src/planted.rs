@@ -48,6 +48,14 @@ const NAMES: &[&str] = &[
     // The target of a leader transfer does not wait for the leader's log, and a write whose entry was
     // replaced by another leader's entry is reported as applied.
     "write-lost-on-transfer",
+    // A write counts as without effect while its first copy can still commit.
+    "resend-before-fence",
+    // A write without a response receives the response to an earlier write of its client.
+    "answer-of-other-write",
+    // A member whose connection the leader refuses starts an election without asking the others.
+    "depose-alone",
+    // A leader whose disk hangs keeps leadership.
+    "hung-leader-stays",
     // A snapshot lacks its last batch of values.
     "snapshot-misses-last",
     // A restored cluster continues with the revision of the backup.

@@ -189,12 +189,12 @@ fn a_lease_that_ends_during_the_load_is_not_tried_for_each_row() {
 }
 
 #[test]
-fn an_unknown_outcome_is_repeated_or_reported() {
+fn an_unknown_outcome_is_reported_and_not_repeated() {
     let server = Fake::one();
     server.fail_with(errors::outcome_unknown("n1", "the leader has changed").into());
     let output = load(&server, [row("k", "v")]);
     reports(&output.is(5, "").stderr, "the leader has changed", 0, 1, 1);
-    assert_eq!(server.calls(&["Txn"]).len(), 6);
+    assert_eq!(server.calls(&["Txn"]).len(), 1);
 }
 
 #[test]

@@ -3,19 +3,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use nezha_api::codec::{AnyMessage, Method};
-use nezha_api::errors::{
-    ApiError, LeaderHint, Reason, describe_status, is_connect_error, is_timeout, is_transport_error,
-};
+use nezha_api::codec::{AnyMessage, Method, decode};
+use nezha_api::errors::is_timeout;
 use nezha_api::transfer_time;
-use nezha_api::v1::ResponseHeader;
+use nezha_api::v1::{OutcomeServiceMethods, ResolveRequest, ResolveResponse, ResponseHeader, WriteId};
 use prost::Message;
 use tokio::time::Instant;
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
-use super::connection::Connection;
+use super::connection::{Connection, PointRequest};
 use super::endpoint::Endpoint;
-use super::rpc::UnaryRequest;
+use super::retry::{AttemptError, classify, needs_new_connection, timeout_error};
+pub(crate) use super::retry::{CallKind, is_redirected_read};
+use super::rpc::{Resolvable, UnaryRequest};
+use super::write_ids::SentWrite;
 use super::{Client, ClientError, EndpointFailure, FailureKind};
 
 /// Minimum remaining time for a new attempt; a tenth of the call's timeout if that is less. A shorter attempt
@@ -25,54 +26,33 @@ const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(50);
 /// How often a call is repeated because the server has rejected its token.
 const TOKEN_RETRIES_MAX: u32 = 3;
 
-/// How a call is retried.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CallKind {
-    /// Retried only if nothing was proposed.
-    Write,
-    /// Always retried, first at the leader.
-    Read,
-    /// Always retried, at the configured endpoints.
-    StaleRead,
-    /// Always retried, first at the configured endpoints, then at the discovered ones.
-    Watch,
-}
+/// Cause of the failure of a write whose outcome a member has resolved.
+const NO_EFFECT: &str = "the write has not taken effect";
 
 /// A response with a header.
 pub(crate) trait HasHeader {
     fn take_header(&mut self) -> Option<ResponseHeader>;
 }
 
-/// Error of one attempt of a call.
-enum AttemptError {
-    /// The call fails.
-    Final(ClientError),
-    /// Another attempt may succeed.
-    Retryable {
-        kind: FailureKind,
-        cause: String,
-        leader: Option<LeaderHint>,
-        pause: Duration,
-    },
-}
-
 /// A response, and the endpoint that has sent it.
 type ResponseFuture<'a> = BoxFuture<'a, Result<(Arc<Endpoint>, AnyMessage), ClientError>>;
 
 impl Client {
-    /// Calls a unary method, and repeats it as [`Client::call`] does.
+    /// Calls a unary method, and repeats it as [`Client::call`] does. The method of a write must have ids.
     pub(crate) async fn call_unary<Q: Message + 'static, A: Message + Default + Clone + 'static>(
         &self,
         kind: CallKind,
         method: Method<Q, A>,
         request: Q,
     ) -> Result<A, ClientError> {
-        let (_, response) = self.call_any(kind, UnaryRequest::new(method, request)).await?;
+        let request = UnaryRequest::new(method, request);
+        let write = (kind == CallKind::Write).then(|| request.resolvable());
+        let (_, response) = self.call_any(kind, request, write, None).await?;
         self.sync_if_due();
         Ok(response.downcast())
     }
 
-    /// As [`Client::call_unary`], for responses whose header names the leader.
+    /// As [`Client::call_unary`], for responses whose header names the leader. Its writes have no ids.
     pub(crate) async fn call_with_header<
         Q: Message + 'static,
         A: Message + Default + Clone + HasHeader + 'static,
@@ -82,7 +62,9 @@ impl Client {
         method: Method<Q, A>,
         request: Q,
     ) -> Result<(ResponseHeader, A), ClientError> {
-        let (endpoint, response) = self.call_any(kind, UnaryRequest::new(method, request)).await?;
+        let (endpoint, response) = self
+            .call_any(kind, UnaryRequest::new(method, request), None, None)
+            .await?;
         let mut response = response.downcast();
         Ok((self.take_header(&endpoint, &mut response)?, response))
     }
@@ -106,49 +88,94 @@ impl Client {
     }
 
     /// Boxed, because each crate that awaits an `async fn` compiles it again.
-    fn call_any(&self, kind: CallKind, request: UnaryRequest) -> ResponseFuture<'_> {
-        let bytes = request.message.encoded_len();
-        Box::pin(self.call_raw(kind, bytes, move |connection, timeout| {
-            request.send(&connection.channel, Some(timeout))
-        }))
-    }
-
-    /// Sends a request of about `request_bytes` bytes to one endpoint after another until a response, a final
-    /// error or the deadline. Large requests have more time, see [`transfer_time`].
-    ///
-    /// `send` receives the connection and the timeout of the attempt.
-    pub(crate) async fn call<T, F, S>(
+    fn call_any(
         &self,
         kind: CallKind,
-        request_bytes: usize,
-        send: S,
-    ) -> Result<(ResponseHeader, T), ClientError>
-    where
-        T: HasHeader,
-        F: Future<Output = Result<Response<T>, Status>>,
-        S: Fn(Arc<Connection>, Duration) -> F,
-    {
-        let (endpoint, mut response) = self.call_raw(kind, request_bytes, &send).await?;
+        request: UnaryRequest,
+        write: Option<Resolvable<AnyMessage>>,
+        until: Option<Instant>,
+    ) -> ResponseFuture<'_> {
+        let bytes = request.message.encoded_len();
+        Box::pin(
+            self.attempts(kind, bytes, write, until, move |connection, timeout, id| {
+                request.send(&connection.channel, Some(timeout), id)
+            }),
+        )
+    }
+
+    /// Sends a put, a delete or a get with a value of `bytes` bytes, and repeats it as [`Client::attempts`]
+    /// does.
+    pub(crate) async fn call<Q: PointRequest<Response: HasHeader>>(
+        &self,
+        kind: CallKind,
+        bytes: usize,
+        request: Q,
+    ) -> Result<(ResponseHeader, Q::Response), ClientError> {
+        let write = (kind == CallKind::Write).then_some(Resolvable {
+            path: Q::METHOD.0,
+            decode,
+        });
+        let send = |connection: Arc<Connection>, timeout, id| {
+            let request = request.clone();
+            async move { connection.send(request, timeout, id).await }
+        };
+        let (endpoint, mut response) = self.attempts(kind, bytes, write, None, send).await?;
         let header = self.take_header(&endpoint, &mut response)?;
         Ok((header, response))
     }
 
-    /// As [`Client::call`], for responses without a header; also returns the endpoint.
-    pub(crate) async fn call_raw<T, F, S>(
+    /// Opens a stream with `send`, and repeats this as [`Client::attempts`] does.
+    pub(crate) async fn open_stream<T, F: Future<Output = Result<Response<T>, Status>>>(
+        &self,
+        kind: CallKind,
+        send: impl Fn(Arc<Connection>) -> F,
+    ) -> Result<(Arc<Endpoint>, T), ClientError> {
+        self.attempts(kind, 0, None, None, |connection, _, _| send(connection))
+            .await
+    }
+
+    /// Asks the members for the outcome of a write until `until`. Returns the endpoint that knows it, and the
+    /// response; `None` if the write can no longer take effect.
+    async fn resolve<T>(
+        &self,
+        (write, sent): (Resolvable<T>, SentWrite),
+        until: Instant,
+    ) -> Result<Option<(Arc<Endpoint>, T)>, ()> {
+        let request = ResolveRequest {
+            id: Some(sent.id),
+            method: write.path.into(),
+            after_index: sent.after,
+        };
+        let request = UnaryRequest::new(OutcomeServiceMethods::RESOLVE, request);
+        let (endpoint, response) = self
+            .call_any(CallKind::Read, request, None, Some(until))
+            .await
+            .map_err(drop)?;
+        let Some(mut response) = response.downcast::<ResolveResponse>().response else {
+            return Ok(None);
+        };
+        Ok(Some((endpoint, (write.decode)(&mut response).map_err(drop)?)))
+    }
+
+    /// Sends a request of about `request_bytes` bytes to one endpoint after another until a response, a final
+    /// error or the deadline, which `until` replaces. Large requests have more time, see [`transfer_time`].
+    ///
+    /// `send` receives the connection, the timeout of the attempt, and an id if `write` is set. A write with
+    /// an id and without a response is sent again when a member reports that it can no longer commit.
+    async fn attempts<T, F: Future<Output = Result<Response<T>, Status>>>(
         &self,
         kind: CallKind,
         request_bytes: usize,
-        send: S,
-    ) -> Result<(Arc<Endpoint>, T), ClientError>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-        S: Fn(Arc<Connection>, Duration) -> F,
-    {
+        write: Option<Resolvable<T>>,
+        until: Option<Instant>,
+        send: impl Fn(Arc<Connection>, Duration, Option<WriteId>) -> F,
+    ) -> Result<(Arc<Endpoint>, T), ClientError> {
         let options = &self.inner.options;
         let pool = &self.inner.pool;
         // Attempts start until `deadline`. An attempt gets the transfer time only after it has connected.
-        let mut deadline = options.end_of(options.timeout);
-        let mut transfer_deadline = options.end_of(options.timeout + transfer_time(request_bytes));
+        let mut deadline = until.unwrap_or_else(|| options.end_of(options.timeout));
+        let mut transfer_deadline =
+            until.unwrap_or_else(|| options.end_of(options.timeout + transfer_time(request_bytes)));
         let attempt_time_min = (options.timeout / 10).clamp(Duration::from_millis(1), ATTEMPT_TIME_MIN);
         let mut failures: Vec<EndpointFailure> = Vec::new();
         let mut tried: Vec<Arc<Endpoint>> = Vec::new();
@@ -174,13 +201,13 @@ impl Client {
             };
             tried.push(endpoint.clone());
             let grown = |count: u32| options.attempt_timeout.saturating_mul(1 << count.min(8));
-            let connecting = self.connect_and_log_in(&endpoint, remaining, grown(rounds), deadline);
+            let connecting = self.prepare(&endpoint, write.map(|_| request_bytes), grown(rounds), deadline);
             let error = match connecting.await {
                 Err(error) => {
                     pool.failed(&endpoint);
                     error
                 }
-                Ok((connection, generation)) => {
+                Ok((connection, generation, sent)) => {
                     let sent_at = Instant::now();
                     let remaining = transfer_deadline.saturating_duration_since(sent_at);
                     if remaining < attempt_time_min {
@@ -193,13 +220,32 @@ impl Client {
                         }
                     };
                     attempts += 1;
-                    let response = send(connection.clone(), timeout);
+                    let response = send(connection.clone(), timeout, sent.map(|sent| sent.id));
+                    let write = write.zip(sent);
                     let stall = connection.stalls_before(request_bytes, options.timeout);
+                    // A member that hangs or is cut off keeps its connections open.
+                    let resolved = async {
+                        let write = write?;
+                        write.1.wait_in_doubt(&connection, options, request_bytes).await;
+                        pool.failed(&endpoint);
+                        Box::pin(self.resolve(write, sent_at + timeout)).await.ok()
+                    };
                     let result = tokio::select! {
                         biased;
                         result = connection.wait(timeout, options.deadline, response) => result,
+                        Some(resolved) = resolved => match resolved {
+                            Some(response) => return Ok(response),
+                            None => {
+                                let (address, cause) = (endpoint.address(), NO_EFFECT.to_owned());
+                                record_failure(&mut failures, address, FailureKind::TimedOut, cause);
+                                connection.forget_position();
+                                continue;
+                            }
+                        },
                         () = stall, if timeout > options.timeout => {
-                            transfer_deadline = Instant::now();
+                            // The other members may still know the outcome.
+                            let rest = options.timeout * u32::from(write.is_some());
+                            transfer_deadline = transfer_deadline.min(Instant::now() + rest);
                             None
                         }
                     };
@@ -207,7 +253,7 @@ impl Client {
                         // A slow transfer must leave time for another attempt.
                         deadline = transfer_deadline.min(Instant::now() + options.timeout);
                     }
-                    match result {
+                    let error = match result {
                         Some(Ok(response)) => {
                             endpoint.clear_penalty();
                             connection.channel.pin_cluster();
@@ -232,6 +278,22 @@ impl Client {
                             endpoint.disconnect(generation).await;
                             timeout_error(kind, &endpoint, timeout)
                         }
+                    };
+                    if write.is_some() && !matches!(error, AttemptError::Final(ClientError::Refused { .. })) {
+                        connection.forget_position();
+                    }
+                    match (&error, write) {
+                        (AttemptError::Final(ClientError::OutcomeUnknown { cause, .. }), Some(write)) => {
+                            match Box::pin(self.resolve(write, deadline)).await {
+                                Ok(Some(response)) => return Ok(response),
+                                Ok(None) => AttemptError::retryable(
+                                    FailureKind::Broken,
+                                    format!("{cause}; {NO_EFFECT}"),
+                                ),
+                                Err(()) => error,
+                            }
+                        }
+                        _ => error,
                     }
                 }
             };
@@ -256,6 +318,39 @@ impl Client {
         }
     }
 
+    /// Returns the connection to `endpoint`, its generation, and an id for a write of `write_bytes` bytes if
+    /// the cluster has ids. `timeout` applies to each request that this takes.
+    async fn prepare(
+        &self,
+        endpoint: &Endpoint,
+        write_bytes: Option<usize>,
+        timeout: Duration,
+        deadline: Instant,
+    ) -> Result<(Arc<Connection>, u64, Option<SentWrite>), AttemptError> {
+        let remaining = || deadline.saturating_duration_since(Instant::now());
+        let mut token_retries = 0..TOKEN_RETRIES_MAX;
+        loop {
+            let (connection, generation) = self
+                .connect_and_log_in(endpoint, remaining(), timeout, deadline)
+                .await?;
+            let Some(bytes) = write_bytes else {
+                return Ok((connection, generation, None));
+            };
+            let (sent_at, timeout) = (Instant::now(), timeout.min(remaining()));
+            match self
+                .inner
+                .write_ids
+                .next(&connection, bytes, timeout, self.inner.options.deadline)
+                .await
+            {
+                Ok(sent) => return Ok((connection, generation, sent)),
+                Err(status)
+                    if connection.expire_login(&status, sent_at) && token_retries.next().is_some() => {}
+                Err(status) => return Err(unsent_error(endpoint, generation, &status, timeout).await),
+            }
+        }
+    }
+
     /// Returns the connection to `endpoint` and its generation. `remaining` is the time until `deadline`.
     async fn connect_and_log_in(
         &self,
@@ -274,11 +369,7 @@ impl Client {
             let running = Box::pin(login.run(|| connection.replace_pipeline()));
             let result = connection.wait(timeout, options.deadline, running).await;
             if let Err(status) = result.unwrap_or_else(|| Err(Status::deadline_exceeded(""))) {
-                if is_timeout(&status) || needs_new_connection(&status) {
-                    endpoint.disconnect(generation).await;
-                }
-                // The request was not sent, so even a write can be retried.
-                return Err(classify(CallKind::StaleRead, endpoint, &status, timeout));
+                return Err(unsent_error(endpoint, generation, &status, timeout).await);
             }
         }
         Ok((connection, generation))
@@ -304,7 +395,9 @@ impl Client {
                 };
                 let sent_at = Instant::now();
                 let timeout = deadline.saturating_duration_since(sent_at);
-                match tokio::time::timeout(timeout, request.send(&connection.channel, Some(timeout))).await {
+                match tokio::time::timeout(timeout, request.send(&connection.channel, Some(timeout), None))
+                    .await
+                {
                     Ok(Ok(response)) => return Ok((endpoint, response.into_inner())),
                     Ok(Err(status)) => {
                         if connection.expire_login(&status, sent_at) && token_retries.next().is_some() {
@@ -357,123 +450,18 @@ impl Client {
     }
 }
 
-impl AttemptError {
-    fn retryable(kind: FailureKind, cause: String) -> AttemptError {
-        AttemptError::Retryable {
-            kind,
-            cause,
-            leader: None,
-            pause: Duration::ZERO,
-        }
+/// Returns the error of an attempt that has failed before its request was sent, so that even a write can be
+/// retried.
+async fn unsent_error(
+    endpoint: &Endpoint,
+    generation: u64,
+    status: &Status,
+    timeout: Duration,
+) -> AttemptError {
+    if is_timeout(status) || needs_new_connection(status) {
+        endpoint.disconnect(generation).await;
     }
-}
-
-/// Decides whether a failed attempt may be retried.
-fn classify(kind: CallKind, endpoint: &Endpoint, status: &Status, timeout: Duration) -> AttemptError {
-    let error = ApiError::from_status(status);
-    if is_connect_error(status) {
-        return AttemptError::retryable(FailureKind::Unreachable, describe_status(status));
-    }
-    let address = || endpoint.address().to_owned();
-    if let Some(reason) = error.reason {
-        let safe_to_retry = kind != CallKind::Write || error.proposed == Some(false);
-        if reason.is_transient() && safe_to_retry || is_redirected_read(kind, &error) {
-            return AttemptError::Retryable {
-                kind: match reason {
-                    Reason::NotLeader | Reason::NoLeader => FailureKind::NoLeader,
-                    Reason::TimedOut => FailureKind::TimedOut,
-                    _ => FailureKind::NotServing,
-                },
-                cause: error.message,
-                leader: error.leader,
-                pause: error.retry_after.unwrap_or_default(),
-            };
-        }
-        let may_take_effect = match error.proposed {
-            Some(proposed) => proposed,
-            None => reason.is_transient() || matches!(reason, Reason::OutcomeUnknown | Reason::Internal),
-        };
-        if kind == CallKind::Write && may_take_effect {
-            let cause = error.cause.unwrap_or(error.message);
-            return AttemptError::Final(ClientError::OutcomeUnknown {
-                endpoint: address(),
-                cause,
-            });
-        }
-        if kind != CallKind::Write && reason == Reason::OutcomeUnknown {
-            return AttemptError::retryable(FailureKind::TimedOut, error.message);
-        }
-        return AttemptError::Final(ClientError::Refused {
-            endpoint: address(),
-            error: Box::new(error),
-        });
-    }
-    // Not an error of a Nezha server, but of the transport, a proxy, or the gRPC library.
-    let refused = matches!(
-        status.code(),
-        Code::InvalidArgument
-            | Code::NotFound
-            | Code::AlreadyExists
-            | Code::PermissionDenied
-            | Code::FailedPrecondition
-            | Code::OutOfRange
-            | Code::Unimplemented
-            | Code::Unauthenticated
-            | Code::DataLoss
-    );
-    if refused {
-        return AttemptError::Final(ClientError::Refused {
-            endpoint: address(),
-            error: Box::new(error),
-        });
-    }
-    let cause = describe_status(status);
-    match kind {
-        // The reason is newer than this client.
-        CallKind::Write if error.proposed == Some(false) => {
-            AttemptError::retryable(FailureKind::NotServing, cause)
-        }
-        // The timers of the client, the transport and the server expire in any order.
-        _ if is_timeout(status) => timeout_error(kind, endpoint, timeout),
-        CallKind::Write => AttemptError::Final(ClientError::OutcomeUnknown {
-            endpoint: address(),
-            cause,
-        }),
-        CallKind::Read | CallKind::StaleRead | CallKind::Watch => {
-            AttemptError::retryable(FailureKind::Broken, cause)
-        }
-    }
-}
-
-/// Whether a follower cannot serve a linearizable read, for example from a corrupt file, and names the
-/// leader.
-pub(crate) fn is_redirected_read(kind: CallKind, error: &ApiError) -> bool {
-    kind == CallKind::Read && error.leader.is_some()
-}
-
-/// Returns the error of an attempt without a response.
-fn timeout_error(kind: CallKind, endpoint: &Endpoint, timeout: Duration) -> AttemptError {
-    let cause = format!("no response within {} ms", timeout.as_millis());
-    match kind {
-        CallKind::Write => AttemptError::Final(ClientError::OutcomeUnknown {
-            endpoint: endpoint.address().to_owned(),
-            cause,
-        }),
-        CallKind::Read | CallKind::StaleRead | CallKind::Watch => {
-            AttemptError::retryable(FailureKind::TimedOut, cause)
-        }
-    }
-}
-
-/// Whether the connection has failed, closes soon, or may lead to another server than its name does now. A
-/// node that is not ready may have no identity, and may never get one.
-fn needs_new_connection(status: &Status) -> bool {
-    let reason = ApiError::from_status(status).reason;
-    is_transport_error(status)
-        || matches!(
-            reason,
-            Some(Reason::Stopping | Reason::NotReady | Reason::WrongMember)
-        )
+    classify(CallKind::StaleRead, endpoint, status, timeout)
 }
 
 fn record_failure(failures: &mut Vec<EndpointFailure>, endpoint: &str, kind: FailureKind, cause: String) {

@@ -4,14 +4,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use nezha_api::MESSAGE_BYTES_MAX;
-use nezha_api::codec::AnyMessage;
+use nezha_api::codec::{AnyMessage, Method};
 use nezha_api::v1::pipeline_request::Operation;
 use nezha_api::v1::{
     DeleteRequest, DeleteResponse, GetRequest, GetResponse, KvServiceMethods, PutRequest, PutResponse,
-    ResponseHeader, pipeline_response,
+    ResponseHeader, WriteId, pipeline_response,
 };
 use nezha_transport::MemberChannel;
 use parking_lot::Mutex;
+use prost::Message;
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
@@ -31,22 +32,29 @@ pub(crate) struct Connection {
     waiting: Arc<()>,
     pipelined: bool,
     pipeline: Mutex<Option<(Pipeline, Instant)>>,
+    position: Mutex<Option<(Position, Instant)>>,
+    /// Held by the call that requests a new position.
+    pub(crate) renewing: tokio::sync::Mutex<()>,
+}
+
+/// What the server has stated for the ids of writes.
+#[derive(Clone, Copy)]
+pub(crate) struct Position {
+    pub(crate) term: u64,
+    pub(crate) leader_id: u64,
+    /// `None` if the cluster has no ids.
+    pub(crate) log_index: Option<u64>,
 }
 
 /// A put, delete or get, which can use a pipeline or a unary call.
-pub(crate) trait PointRequest: Clone {
-    type Response;
+pub(crate) trait PointRequest: Message + Clone + 'static {
+    type Response: Message + Default + Clone + 'static;
+    const METHOD: Method<Self, Self::Response>;
 
     fn into_operation(self) -> Operation;
 
     /// Returns the response of a pipeline; `None` if it belongs to another kind of request.
     fn response(header: ResponseHeader, result: pipeline_response::Result) -> Option<Self::Response>;
-
-    fn call(
-        self,
-        channel: MemberChannel,
-        timeout: Duration,
-    ) -> impl Future<Output = Result<Response<Self::Response>, Status>> + Send;
 }
 
 impl Connection {
@@ -64,7 +72,24 @@ impl Connection {
             waiting: Arc::default(),
             pipelined,
             pipeline: Mutex::default(),
+            position: Mutex::default(),
+            renewing: tokio::sync::Mutex::default(),
         }
+    }
+
+    /// Returns the position, unless it has reached `age_max`.
+    pub(crate) fn position(&self, age_max: Duration) -> Option<Position> {
+        let (position, received_at) = (*self.position.lock())?;
+        (received_at.elapsed() < age_max).then_some(position)
+    }
+
+    pub(crate) fn set_position(&self, position: Position) {
+        *self.position.lock() = Some((position, Instant::now()));
+    }
+
+    /// Makes the next write request a position, because the leader may have changed.
+    pub(crate) fn forget_position(&self) {
+        *self.position.lock() = None;
     }
 
     /// Returns whether the request may succeed after a new login; see [`Login::expire`].
@@ -131,12 +156,13 @@ impl Connection {
         &self,
         request: Q,
         timeout: Duration,
+        id: Option<WriteId>,
     ) -> Result<Response<Q::Response>, Status> {
         if self.pipelined {
             let operation = request.clone().into_operation();
             let too_large = matches!(&operation, Operation::Put(put) if put.value.len() > VALUE_BYTES_MAX);
             if !too_large {
-                match self.pipeline().call(operation, timeout).await {
+                match self.pipeline().call(operation, timeout, id).await {
                     Ok((header, result)) => {
                         return Q::response(header, result)
                             .map(Response::new)
@@ -149,7 +175,11 @@ impl Connection {
                 }
             }
         }
-        request.call(self.channel.clone(), timeout).await
+        let request = UnaryRequest::new(Q::METHOD, request);
+        Ok(request
+            .send(&self.channel, Some(timeout), id)
+            .await?
+            .map(AnyMessage::downcast))
     }
 
     /// Returns the open pipeline; opens one if there is none.
@@ -170,6 +200,7 @@ macro_rules! impl_point_request {
     ($request:ident, $response:ident, $operation:ident, $method:ident) => {
         impl PointRequest for $request {
             type Response = $response;
+            const METHOD: Method<Self, $response> = KvServiceMethods::$method;
 
             fn into_operation(self) -> Operation {
                 Operation::$operation(self)
@@ -183,16 +214,6 @@ macro_rules! impl_point_request {
                     }),
                     _ => None,
                 }
-            }
-
-            async fn call(
-                self,
-                channel: MemberChannel,
-                timeout: Duration,
-            ) -> Result<Response<$response>, Status> {
-                let response =
-                    UnaryRequest::new(KvServiceMethods::$method, self).send(&channel, Some(timeout));
-                Ok(response.await?.map(AnyMessage::downcast))
             }
         }
     };

@@ -27,7 +27,7 @@ pub enum ClientError {
         /// Its error.
         error: Box<ApiError>,
     },
-    /// The write was sent, and may or may not take effect. It was not retried.
+    /// The write was sent, and no member has reported its outcome in time. It takes effect once, or never.
     #[error(
         "{endpoint}: outcome unknown: {cause}; the write may or may not take effect, read before retrying"
     )]

@@ -21,8 +21,9 @@
 //!
 //! - Every call has a timeout ([`ClientOptions::timeout`]) for all its attempts. Large values may take
 //!   longer.
-//! - Writes are retried only if nothing was proposed: connecting failed, or the server returned
-//!   `proposed=false`. Other failures of a write are [`ClientError::OutcomeUnknown`].
+//! - A write takes effect once. If its member or its connection fails, the client asks another member for
+//!   the response, and sends the write again only if it can no longer commit. If no member knows this before
+//!   the timeout, the error is [`ClientError::OutcomeUnknown`]. Changes of members have no such retry.
 //! - Reads are always retried, at another endpoint if there is one.
 //! - Watches resume at the next revision, on any member.
 //! - A client stays with the cluster that has served its first call. If a name leads to another member or
@@ -40,7 +41,9 @@ mod login;
 mod options;
 mod pipeline;
 mod pool;
+mod retry;
 mod rpc;
+mod write_ids;
 
 use std::sync::Arc;
 
@@ -63,6 +66,7 @@ pub use options::ClientOptions;
 use parking_lot::Mutex;
 use pool::Pool;
 use tokio::time::Instant;
+use write_ids::WriteIds;
 
 /// A client of one cluster. Clones share connections (one per endpoint) and what is known about the leader;
 /// callers that need more connections make more clients.
@@ -74,6 +78,7 @@ pub struct Client {
 struct Inner {
     pool: Pool,
     options: ClientOptions,
+    write_ids: WriteIds,
     /// When the member list was last requested.
     synced_at: Mutex<Option<Instant>>,
 }
@@ -98,6 +103,7 @@ impl Client {
             inner: Arc::new(Inner {
                 pool,
                 options,
+                write_ids: WriteIds::new(),
                 synced_at: Mutex::default(),
             }),
         })

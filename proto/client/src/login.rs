@@ -110,7 +110,7 @@ impl Login {
         let is_off =
             |status: &Status| matches!(status.code(), Code::Unimplemented | Code::FailedPrecondition);
         let send = |method: Method<_, _>| {
-            UnaryRequest::new(method, self.credentials.0.clone()).send(&self.channel, None)
+            UnaryRequest::new(method, self.credentials.0.clone()).send(&self.channel, None, None)
         };
         let result = match send(AuthServiceMethods::AUTHENTICATE).await {
             // The source of an import has only the etcd API.

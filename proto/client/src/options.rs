@@ -19,8 +19,8 @@ pub struct ClientOptions {
     pub deadline: Option<Instant>,
     /// Timeout of the first attempt of a read; doubles with each further attempt. Default 2500 ms.
     ///
-    /// Writes use `timeout` instead: a write that was sent is not retried, so a shorter timeout would only
-    /// cause unknown outcomes.
+    /// A write waits for `timeout`. If its member does not respond to a probe within half of
+    /// `attempt_timeout`, the client asks other members for the outcome.
     pub attempt_timeout: Duration,
     /// Timeout of connecting. Default 2 s.
     pub connect_timeout: Duration,

@@ -7,7 +7,7 @@ use futures::stream;
 use nezha_api::errors::{ApiError, Reason, is_safe_to_retry};
 use nezha_api::v1::pipeline_request::Operation;
 use nezha_api::v1::pipeline_service_client::PipelineServiceClient;
-use nezha_api::v1::{PipelineRequest, PipelineResponse, ResponseHeader, pipeline_response};
+use nezha_api::v1::{PipelineRequest, PipelineResponse, ResponseHeader, WriteId, pipeline_response};
 use nezha_transport::MemberChannel;
 use parking_lot::Mutex;
 use slab::Slab;
@@ -88,7 +88,12 @@ impl Pipeline {
 
     /// Sends one operation and waits for its response. `timeout` is for the server: the caller has to stop
     /// waiting itself.
-    pub(crate) async fn call(&self, operation: Operation, timeout: Duration) -> PipelineResult {
+    pub(crate) async fn call(
+        &self,
+        operation: Operation,
+        timeout: Duration,
+        write_id: Option<WriteId>,
+    ) -> PipelineResult {
         // Reserve first: a caller that times out while the queue is full has sent nothing.
         let Ok(permit) = self.queue.reserve().await else {
             return Err(PipelineError::NotSent);
@@ -105,6 +110,7 @@ impl Pipeline {
             id: id as u64,
             timeout_ms: u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX).max(1),
             operation: Some(operation),
+            write_id,
         });
         result
             .await

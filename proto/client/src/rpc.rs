@@ -4,20 +4,37 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use nezha_api::codec::{AnyCodec, AnyMessage, Decode, Method};
-use nezha_api::{LARGE_REQUEST_BYTES, MESSAGE_BYTES_MAX};
+use nezha_api::v1::WriteId;
+use nezha_api::{LARGE_REQUEST_BYTES, MESSAGE_BYTES_MAX, WRITE_ID_HEADER};
 use nezha_transport::MemberChannel;
 use prost::Message;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
 /// Only the server limits the responses of these methods. A limit here could hide that a transaction took
 /// effect, and a range or a lease may have a million keys.
-const UNLIMITED_PATHS: [&str; 3] = [
+const UNLIMITED_PATHS: [&str; 4] = [
+    "/nezha.v1.OutcomeService/",
     "/nezha.v1.TxnService/",
     "/nezha.v1.LeaseService/",
     "/etcdserverpb.",
 ];
+
+/// A method whose writes have ids, and whose response has the type `T`.
+pub(crate) struct Resolvable<T> {
+    pub(crate) path: &'static str,
+    pub(crate) decode: Decode<T>,
+}
+
+impl<T> Clone for Resolvable<T> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<T> Copy for Resolvable<T> {}
 
 /// A request of any unary method.
 pub(crate) struct UnaryRequest {
@@ -40,16 +57,30 @@ impl UnaryRequest {
         }
     }
 
+    /// Returns the method of this request.
+    pub(crate) fn resolvable(&self) -> Resolvable<AnyMessage> {
+        Resolvable {
+            path: self.path,
+            decode: self.decode,
+        }
+    }
+
     /// Sends the request once. The server receives the timeout, too (`grpc-timeout`), except with large
     /// messages: they may need longer to arrive.
     pub(crate) fn send(
         &self,
         channel: &MemberChannel,
         timeout: Option<Duration>,
+        id: Option<WriteId>,
     ) -> BoxFuture<'static, Result<Response<AnyMessage>, Status>> {
         let mut request = Request::new(self.message.clone());
         if let Some(timeout) = timeout.filter(|_| self.message.encoded_len() <= LARGE_REQUEST_BYTES) {
             request.set_timeout(timeout);
+        }
+        if let Some(id) = id {
+            request
+                .metadata_mut()
+                .insert_bin(WRITE_ID_HEADER, MetadataValue::from_bytes(&id.encode_to_vec()));
         }
         let is_unlimited = UNLIMITED_PATHS.iter().any(|prefix| self.path.starts_with(prefix));
         // The log entry in a backup is larger than its request.

@@ -35,6 +35,15 @@ pub fn not_leader(node: &str, term: u64, leader: Option<LeaderHint>) -> CallErro
     error
 }
 
+/// The leader in the id of a write will not propose it. `leader` is the current one, which may be this
+/// member.
+pub fn outdated_write_id(node: &str, leader: Option<LeaderHint>) -> CallError {
+    let text = format!("{node}: the id of this write is outdated; nothing was changed, retry with a new id");
+    let mut error = transient(Reason::NotLeader, node, text, Duration::ZERO);
+    error.leader = leader;
+    error
+}
+
 /// The write was proposed, and this member does not know whether it takes effect (deadline, lost leadership,
 /// lost connection to the leader after forwarding). `cause` completes "outcome unknown: ...".
 pub fn outcome_unknown(node: &str, cause: &str) -> CallError {

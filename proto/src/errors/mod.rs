@@ -18,7 +18,7 @@ pub use build::*;
 pub use reason::Reason;
 #[doc(hidden)]
 pub use transport::{cause_of, describe_status, is_transport_error};
-pub use transport::{is_connect_error, is_timeout};
+pub use transport::{is_connect_error, is_connection_refused, is_timeout};
 
 /// `google.rpc.ErrorInfo.domain` of every error of this API.
 pub const DOMAIN: &str = "nezha";

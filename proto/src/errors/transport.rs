@@ -16,6 +16,12 @@ pub fn is_connect_error(status: &Status) -> bool {
     sources(status).any(|error| error.is::<tonic::ConnectError>())
 }
 
+/// Whether the machine of the server has responded that nothing listens on the port.
+pub fn is_connection_refused(status: &Status) -> bool {
+    let mut io_errors = sources(status).filter_map(|error| error.downcast_ref::<io::Error>());
+    io_errors.any(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+}
+
 /// Whether `status` is a timeout: of the call, on either side, or of the connection's keep-alive.
 pub fn is_timeout(status: &Status) -> bool {
     // tonic reports its timer by this code and text on both sides, hyper its keep-alive by an error in the

@@ -250,6 +250,7 @@ pub(super) fn raft_settings(config: &Config, message_bytes_max: usize) -> RaftSe
         message_bytes_max,
         snapshot_bytes_per_second: config.snapshot_bytes_per_second,
         history_bytes_max: config.history.limit(0),
+        is_tie_breaker: config.tie_breaker,
         ..RaftSettings::default()
     }
 }

@@ -1,8 +1,6 @@
 //! Membership changes. A change is rejected if the new voters would have no live majority.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -21,8 +19,6 @@ use crate::types::{MemberAddrs, NodeId};
 
 /// Time for a running change to append its second log entry.
 const JOINT_CONFIG_GRACE: Duration = Duration::from_secs(1);
-/// Time for the successor of a leader with corrupt files to receive the whole log.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl RaftHandle {
     /// Initializes a new cluster with these members, all of which support the feature level `level`. Errors:
@@ -85,8 +81,8 @@ impl RaftHandle {
         self.change(&metrics, change, false).await
     }
 
-    /// Completes a promotion or removal whose leader has failed between its two log entries. Until then, each
-    /// commit needs a majority of the old voters and a majority of the new ones.
+    /// Completes a promotion or removal whose leader has failed between its two log entries, which only 0.2.0
+    /// needs. Until then, each commit needs a majority of the old voters and a majority of the new ones.
     ///
     /// Each change starts with this call, and is checked against the returned status, which has no joint
     /// configuration.
@@ -129,71 +125,6 @@ impl RaftHandle {
     /// Returns whether member `id` responds at this peer address. Waits at most one second.
     pub async fn is_reachable_at(&self, id: NodeId, peer_addr: &str) -> bool {
         self.network.is_reachable_at(id, peer_addr).await
-    }
-
-    /// Returns `target`, or else the voter with the most log entries, if it can take over leadership. Errors:
-    /// why none can.
-    pub async fn choose_successor(
-        &self,
-        metrics: &RaftStatus,
-        target: Option<NodeId>,
-    ) -> Result<NodeId, String> {
-        let is_wanted = |m: &&MemberInfo| m.id != *self.raft.node_id() && target.is_none_or(|id| id == m.id);
-        let mut voters: Vec<&MemberInfo> = metrics
-            .members
-            .iter()
-            .filter(|m| m.voter)
-            .filter(is_wanted)
-            .collect();
-        voters.sort_by_key(|voter| Reverse(voter.matched));
-        let (mut problems, mut corrupt) = (Vec::new(), None);
-        for voter in voters {
-            let state = self.network.describe(voter.id, &voter.node).await;
-            let problem = if !state.initialized {
-                "is unreachable; start it, or choose another member"
-            } else if state.is_stopping {
-                "is stopping; choose another member"
-            } else if state.is_minority {
-                "has other keys than the majority; choose another member"
-            // A leader in the minority serves nothing, while a corrupt one still has the right keys.
-            } else if state.is_corrupt && !self.store.is_minority() {
-                corrupt = corrupt.or(Some(voter.id));
-                "has corrupt files; choose another member"
-            } else if self
-                .may_wait_at_corruption(voter.id, metrics.last_log_index)
-                .await
-            {
-                "lags, and the leader has corrupt files; wait for the repair, or choose another member"
-            } else {
-                return Ok(voter.id);
-            };
-            problems.push(format!("{} {problem}", voter.node.name));
-        }
-        // After the stop of this member, a corrupt one would win the election anyway.
-        if let Some(id) = corrupt.filter(|_| self.network.identity().is_stopping.load(Ordering::Relaxed)) {
-            return Ok(id);
-        }
-        Err(match target {
-            _ if !problems.is_empty() => problems.join(". "),
-            Some(id) if metrics.is_read_replica(id) => {
-                format!("member {id} is a read replica; choose a voter")
-            }
-            Some(id) => format!("member {id} is not a voter; promote it first"),
-            None => "the cluster has no other voter".to_owned(),
-        })
-    }
-
-    /// Returns whether this leader has corrupt files, and member `id` does not reach `index` in time.
-    /// A transfer to a member that needs a corrupt entry would fail, and stop all writes.
-    async fn may_wait_at_corruption(&self, id: NodeId, index: u64) -> bool {
-        let has_matched = |member: &MemberInfo| member.id == id && member.matched >= Some(index);
-        let caught_up = async {
-            while !self.metrics().members.iter().any(has_matched) {
-                tokio::time::sleep(CATCH_UP_TIMEOUT / 20).await;
-            }
-        };
-        let is_corrupt = !self.store.marks().corrupt_files().is_empty();
-        is_corrupt && tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await.is_err()
     }
 
     /// Returns whether a committed change has removed member `id`.

@@ -1,28 +1,26 @@
 //! [`RaftHandle`]: the interface of this module for the server.
 
+mod leadership;
 mod learner_promotion;
 pub mod membership;
 pub mod pending_commit;
 pub mod remote_records;
 pub mod status;
+mod writes;
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use nezha_store::index::feature_level;
-use nezha_store::txn::Refusal;
-use nezha_store::{ApplyResult, FatalCause, Store, command};
+use nezha_store::{FatalCause, Store};
 use nezha_transport::Dialer;
-use nezha_vlog::{Command, Writer};
-use openraft::errors::ClientWriteError;
+use nezha_vlog::Writer;
 use openraft::metrics::WaitError;
-use openraft::raft::ClientWriteResult;
 use openraft::{RaftMetrics, ServerState};
 use parking_lot::Mutex;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::clock::LogClock;
@@ -32,25 +30,24 @@ use super::log::catch_up_limiter::CatchUpLimiter;
 use super::log::purge_limit::PurgeLimit;
 use super::log::reader::FirstCorruption;
 use super::log::storage::LogStore;
+use super::log::sync_monitor::SyncMonitor;
 use super::log::write_stages::{GroupTimes, StageTimes, WriteStages};
 use super::log::writer::LogWriter;
+use super::network::dead_leader::LeaderProbe;
+use super::network::fences::Fences;
+use super::network::local_state::LocalState;
 use super::network::read_index::ReadIndex;
-use super::network::{NetworkFactory, PeerIdentity, PeerServer};
+use super::network::{NetworkFactory, PeerIdentity, PeerServer, Running};
 use super::settings::RaftSettings;
-use super::snapshot::{TransferLimits, TransferTimeouts};
+use super::snapshot::{SnapshotReceiver, TransferLimits, TransferTimeouts};
+use super::state_machine::recent_writes::RecentWrites;
 use super::state_machine::{Raft, StateMachine};
-use super::types::errors::{AdminError, ReadError, StartError, WriteError, leader_of};
-use super::types::responder::CallbackResponder;
+use super::types::errors::{AdminError, ReadError, StartError};
 use super::types::{NodeId, TypeConfig};
 use crate::Applier;
 
-#[cfg(feature = "testing")]
-mod planted_bugs;
-
 /// Maximum time to wait for Raft to stop before the log is closed.
 const STOP_WAIT: Duration = Duration::from_secs(5);
-/// Maximum time for another member to become leader after a transfer.
-const TRANSFER_DEADLINE: Duration = Duration::from_secs(5);
 /// Longest duration of a purge.
 const PURGE_WAIT: Duration = Duration::from_secs(60);
 /// Interval after which snapshot and purge are requested from openraft again.
@@ -73,6 +70,9 @@ pub struct RaftHandle {
     pub(super) network: NetworkFactory,
     pub(super) contact: LeaderContact,
     reads: ReadIndex,
+    local: Arc<LocalState>,
+    recent_writes: Arc<RecentWrites>,
+    fences: Arc<Fences>,
     clock: Arc<LogClock>,
     durable_purge: watch::Receiver<Option<u64>>,
     purge_limit: PurgeLimit,
@@ -101,18 +101,26 @@ impl RaftHandle {
         Box::pin(async move {
             let identity = peers.identity().clone();
             let config = Arc::new(settings.to_openraft(identity.cluster_id)?);
-            let writer = LogWriter::spawn(store.log(), writer, store.executor())?;
+            let syncs = Arc::new(SyncMonitor::new(Duration::from_millis(settings.election_ms)));
+            let writer = LogWriter::spawn(store.log(), writer, store.executor(), syncs.clone())?;
             let log = LogStore::new(
                 store.log().clone(),
                 writer.durable(),
+                syncs.clone(),
                 store.options().inline_value_max,
                 Some(store.clone()),
             );
             let (durable_purge, corruption) = (log.durable_purge(), log.corruption());
             let durable_term = log.durable_term();
             let catch_up_limiter = log.catch_up_limiter();
-            let state_machine = StateMachine::new(store.clone(), applier, settings.flush.clone(), &log);
-            let stages = log.stages();
+            let state_machine = StateMachine::new(
+                identity.node_id,
+                store.clone(),
+                applier,
+                settings.flush.clone(),
+                &log,
+            );
+            let (stages, recent_writes) = (log.stages(), state_machine.recent_writes());
             let is_started = state_machine.is_started();
             let transfer_limits = TransferLimits::new(
                 settings.snapshot_bytes_per_second,
@@ -140,22 +148,44 @@ impl RaftHandle {
             is_started.store(true, Ordering::Release);
             contact.attach(raft.metrics());
             let reads = ReadIndex::spawn(raft.clone(), store.clone(), network.clone(), contact.clone());
-            peers
-                .attach(
-                    raft.clone(),
+            let local = Arc::new(LocalState {
+                identity,
+                store: store.clone(),
+                syncs,
+                is_tie_breaker: settings.is_tie_breaker,
+                lacks_space: AtomicBool::new(false),
+            });
+            let probe = LeaderProbe {
+                raft: raft.clone(),
+                network: network.clone(),
+                local: local.clone(),
+            };
+            tokio::spawn(probe.clone().run());
+            let fences = Arc::<Fences>::default();
+            let running = Running {
+                raft: raft.clone(),
+                store: store.clone(),
+                snapshot_receiver: SnapshotReceiver::new(
                     store.clone(),
-                    purge_limit.clone(),
-                    network.failures().clone(),
-                    contact.clone(),
-                    reads.clone(),
-                )
-                .map_err(StartError::Twice)?;
+                    Arc::new(raft.clone()),
+                    TransferTimeouts::DEFAULT,
+                ),
+                purge_limit: purge_limit.clone(),
+                contact: contact.clone(),
+                reads: reads.clone(),
+                probe,
+                fences: fences.clone(),
+            };
+            peers.attach(running).map_err(StartError::Twice)?;
             Ok(Self {
                 raft,
                 store,
                 network,
                 contact,
                 reads,
+                local,
+                recent_writes,
+                fences,
                 clock: Arc::new(LogClock::new(settings.history_bytes_max)),
                 durable_purge,
                 purge_limit,
@@ -194,41 +224,6 @@ impl RaftHandle {
             })
     }
 
-    /// Proposes a write. `done` is called exactly once: when the write is applied on this member, or has
-    /// failed. It runs on a task of Raft, so it must not block.
-    ///
-    /// Returns when the proposal is in Raft's queue. Proposals of one caller keep their order. The caller
-    /// must limit the bytes in flight. A command above the feature level of the cluster is refused without a
-    /// log entry.
-    pub async fn propose(
-        &self,
-        command: Command,
-        done: impl FnOnce(Result<ApplyResult, WriteError>) + Send + 'static,
-    ) {
-        let needed = command::needed_level(command.request());
-        if needed > feature_level::FIRST && needed > self.store.index().state().feature_level {
-            return done(Ok(Err(Refusal::FeatureLevel(needed))));
-        }
-        if self.clock.is_due(&self.store) {
-            // Boxed, so that the future of other writes stays small.
-            Box::pin(self.clock.propose(&self.raft, &self.store)).await;
-        }
-        planted!("write-lost-on-transfer" => return self.propose_hiding_loss(command, done).await);
-        let responder = CallbackResponder::new(move |result| done(write_result(result)));
-        // If Raft has stopped, it drops the responder, which then calls `done`.
-        let _ = self.raft.client_write_ff(command, Some(responder)).await;
-    }
-
-    /// Proposes a write and waits until it is applied on this member; see [`RaftHandle::propose`].
-    pub async fn write(&self, command: Command) -> Result<ApplyResult, WriteError> {
-        let (tx, rx) = oneshot::channel();
-        self.propose(command, move |result| {
-            let _ = tx.send(result);
-        })
-        .await;
-        rx.await.unwrap_or_else(|_| Err(raft_stopped()))
-    }
-
     /// Waits until this member, in any role, has applied every entry that was committed before the call.
     pub async fn read_barrier(&self) -> Result<(), ReadError> {
         self.reads.barrier().await.map(drop)
@@ -263,55 +258,6 @@ impl RaftHandle {
     /// Corruption found in the log, with file and offset. If there is any, it is why Raft stopped.
     pub fn corruption(&self) -> Option<&str> {
         self.corruption.get()
-    }
-
-    /// Transfers leadership to `target`, or to the unmarked voter with the most log entries. Returns the new
-    /// leader.
-    pub async fn transfer_leader(&self, target: Option<NodeId>) -> Result<NodeId, AdminError> {
-        let metrics = self.metrics();
-        let me = *self.raft.node_id();
-        if metrics.role != ServerState::Leader {
-            return Err(AdminError::NotLeader {
-                leader: metrics.leader,
-            });
-        }
-        if target == Some(me) {
-            return Ok(me);
-        }
-        let refused = |reason| Err(AdminError::Refused { reason, lag: None });
-        let to = match self.choose_successor(&metrics, target).await {
-            Ok(to) => to,
-            Err(reason) => return refused(reason),
-        };
-        self.contact.expect_successor();
-        self.raft
-            .trigger()
-            .transfer_leader(to)
-            .await
-            .map_err(|e| AdminError::Unknown {
-                reason: e.to_string(),
-            })?;
-        let metrics_after = self
-            .raft
-            .wait(Some(TRANSFER_DEADLINE))
-            .metrics(
-                |m| m.current_leader.is_some_and(|id| id != me),
-                "another member is leader",
-            )
-            .await
-            // openraft's error contains all metrics.
-            .map_err(|_| AdminError::Unknown {
-                reason: format!("no other member became leader within {TRANSFER_DEADLINE:?}"),
-            })?;
-        match metrics_after.current_leader {
-            Some(id) if id == to => Ok(id),
-            Some(other) => refused(format!(
-                "member {to} did not become leader; the leader is member {other}"
-            )),
-            None => refused(format!(
-                "member {to} did not become leader; there is no leader now"
-            )),
-        }
     }
 
     /// Returns the log index up to which this member may purge its log. Entries above it may be needed by
@@ -415,26 +361,6 @@ impl RaftHandle {
         Ok(purged.unwrap_or(0))
     }
 
-    /// Transfers leadership before a stop, if this member has it. First waits for at most `limit` until the
-    /// log is committed: the successor might discard entries that it has not received yet. Returns `false` if
-    /// the transfer has failed.
-    pub async fn resign(&self, limit: Duration) -> bool {
-        self.network.identity().is_stopping.store(true, Ordering::Relaxed);
-        let is_settled = |m: &RaftMetrics<TypeConfig>| {
-            self.contact.leader(m) != Some(m.id) || m.local_committed.map(|id| id.index) >= m.last_log_index
-        };
-        let wait = self.raft.wait(Some(limit));
-        // After a timeout, the transfer is still better than an election.
-        let _ = wait.metrics(is_settled, "the log is committed").await;
-        if self.metrics().role == ServerState::Leader
-            && let Err(error) = self.transfer_leader(None).await
-        {
-            tracing::warn!(%error, "leadership transfer failed; the other members will elect a leader");
-            return false;
-        }
-        true
-    }
-
     /// Stops Raft, flushes the index and closes the log. Before this, the server must stop accepting requests
     /// and finish the running ones.
     pub async fn shutdown(&self) {
@@ -466,25 +392,5 @@ impl RaftHandle {
         if let Err(error) = closing.await {
             tracing::error!(%error, "closing the log failed");
         }
-    }
-}
-
-fn raft_stopped() -> WriteError {
-    WriteError::Unknown {
-        reason: "Raft stopped".into(),
-    }
-}
-
-/// Converts openraft's result of a proposal.
-fn write_result(result: Option<ClientWriteResult<TypeConfig>>) -> Result<ApplyResult, WriteError> {
-    match result {
-        Some(Ok(done)) => Ok(done.data),
-        Some(Err(ClientWriteError::ForwardToLeader(to))) => Err(WriteError::NotLeader {
-            leader: leader_of(&to),
-        }),
-        Some(Err(error)) => Err(WriteError::Unknown {
-            reason: error.to_string(),
-        }),
-        None => Err(raft_stopped()),
     }
 }

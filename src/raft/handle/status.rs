@@ -12,7 +12,7 @@ use super::RaftHandle;
 use crate::network::PeerFailure;
 use crate::network::read_index::wait_applied;
 use crate::types::errors::{AdminError, ReadError};
-use crate::types::{LogId, MemberAddrs, NodeId, TypeConfig};
+use crate::types::{LogId, MemberAddrs, NodeId, TypeConfig, is_quorum};
 
 /// A member of the cluster.
 #[derive(Debug, Clone)]
@@ -120,6 +120,17 @@ impl RaftHandle {
         self.contact.wait_replaced(leader).await;
     }
 
+    /// Wakes the calls that wait for another leader. The server calls it when [`RaftStatus::leader`] changes.
+    pub fn notify_leader_change(&self) {
+        self.contact.notify_change();
+    }
+
+    /// Whether the voters that have not failed the last request of this member are a majority.
+    pub fn may_reach_majority(&self) -> bool {
+        let membership = self.raft.metrics().borrow_watched().membership_config.clone();
+        is_quorum(&membership, |id| !self.network.failures().has_failed(id))
+    }
+
     /// Records that the leader is stopping. See [`RaftHandle::is_leader_changing`].
     pub fn expect_successor(&self) {
         self.contact.expect_successor();
@@ -208,13 +219,18 @@ impl RaftHandle {
                 .map(|r| r.get(&id).and_then(|l| l.as_ref()).map_or(0, |l| l.index))
         };
         let index = |id: &Option<LogId>| id.map_or(0, |id| id.index);
+        let leader = self.contact.leader(&m);
+        let is_deposed =
+            m.state == ServerState::Leader && leader.is_some_and(|leader| leader.node_id != m.id);
         RaftStatus {
-            term: m.current_term,
-            role: m.state,
-            leader: self
-                .contact
-                .leader(&m)
-                .and_then(|id| membership.get_node(&id).map(|node| (id, node.clone()))),
+            term: leader.map_or(m.current_term, |leader| leader.term),
+            role: if is_deposed {
+                ServerState::Follower
+            } else {
+                m.state
+            },
+            leader: leader
+                .and_then(|leader| Some((leader.node_id, membership.get_node(&leader.node_id)?.clone()))),
             last_log_index: m.last_log_index.unwrap_or(0),
             committed: index(&m.local_committed),
             applied: index(&m.last_applied),

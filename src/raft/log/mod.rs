@@ -6,6 +6,7 @@ pub mod offline_store;
 pub mod purge_limit;
 pub mod reader;
 pub mod storage;
+pub mod sync_monitor;
 #[cfg(test)]
 mod tests;
 pub mod wait_for_space;

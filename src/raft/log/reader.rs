@@ -1,7 +1,7 @@
 //! `RaftLogReader`: complete entries for replication, keys and value locations for apply.
 //!
-//! openraft loads up to 2,048 entries of any size before it applies them. It therefore receives only
-//! placeholders, and the state machine reads the entries in batches of a limited size.
+//! openraft loads up to 2,048 entries of any size before it applies them. It therefore receives placeholders
+//! for large commands, and the state machine reads these again in batches of a limited size.
 
 use std::fmt::Debug;
 use std::io;
@@ -9,9 +9,8 @@ use std::ops::{Bound, Range, RangeBounds, RangeInclusive};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures::Stream;
-use futures::stream;
-use nezha_vlog::{Command, Log, Seq};
+use futures::{Stream, StreamExt, TryStreamExt, stream};
+use nezha_vlog::{Command, Log, Payload, Seq};
 use openraft::storage::RaftLogReader;
 use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::watch;
@@ -24,6 +23,10 @@ use crate::types::{Entry, LogId, Membership, TypeConfig, Vote};
 use nezha_store::Executor;
 use nezha_store::{Store, StoreError};
 
+/// Maximum number of entries that apply reads at once.
+const APPLY_ENTRIES: u64 = 512;
+/// Maximum memory of a command that openraft receives for apply, in bytes.
+const SMALL_COMMAND_BYTES: u64 = 4 << 10;
 /// Maximum time that replication waits at a corrupt entry that is not applied. A repair cannot purge it, and
 /// no other member may have it. Raft then stops, so that the others elect a leader.
 const UNAPPLIED_TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,6 +52,15 @@ pub(crate) fn placeholder() -> EntryPayload<Command, Membership> {
         request: bytes::Bytes::new(),
         records: Vec::new(),
     })
+}
+
+fn small_or_placeholder(entry: nezha_vlog::Entry) -> io::Result<Entry> {
+    let is_large = matches!(entry.payload, Payload::Command(_)) && entry.encoded_len() > SMALL_COMMAND_BYTES;
+    let mut entry = entry_from_vlog(entry)?;
+    if is_large {
+        entry.payload = placeholder();
+    }
+    Ok(entry)
 }
 
 /// First corruption that a reader found in the log. openraft stops on it, but keeps only its text.
@@ -213,13 +225,17 @@ impl RaftLogReader<TypeConfig> for LogReader {
             )))
         });
         let range = if purged { range.end..range.end } else { range };
-        let placeholders = self.log.log_ids(range).into_iter().map(|log_id| {
-            Ok(Entry {
-                log_id: log_id_from_vlog(log_id),
-                payload: placeholder(),
-            })
+        let batches = stream::try_unfold((self.clone(), range), |(reader, range)| async move {
+            if range.is_empty() {
+                return io::Result::Ok(None);
+            }
+            let end = range.end.min(range.start.saturating_add(APPLY_ENTRIES));
+            let entries = reader.durable_entries(range.start..end).await?;
+            let rest = range.start + entries.len() as u64..range.end;
+            let entries = Vec::from_iter(entries.into_iter().map(small_or_placeholder));
+            Ok(Some((stream::iter(entries), (reader, rest))))
         });
-        stream::iter(refused.into_iter().chain(placeholders))
+        stream::iter(refused).chain(batches.try_flatten())
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {

@@ -14,6 +14,7 @@ use tokio::sync::{oneshot, watch};
 
 use super::catch_up_limiter::CatchUpLimiter;
 use super::reader::{FirstCorruption, LogReader};
+use super::sync_monitor::SyncMonitor;
 use super::writer::to_io;
 use crate::log::write_stages::WriteStages;
 use crate::metrics::PUT_BYTES;
@@ -31,12 +32,19 @@ pub struct LogStore {
     purged: watch::Sender<Option<u64>>,
     stages: Arc<WriteStages>,
     durable_term: Arc<AtomicU64>,
+    syncs: Arc<SyncMonitor>,
 }
 
 impl LogStore {
     /// `durable`: highest durable submission sequence. `inline_max`: maximum size in bytes of a value that
-    /// apply stores inline in the index.
-    pub fn new(log: Log, durable: watch::Receiver<Seq>, inline_max: u32, guard: Option<Arc<Store>>) -> Self {
+    /// apply stores inline in the index. `syncs`: that of the log writer.
+    pub fn new(
+        log: Log,
+        durable: watch::Receiver<Seq>,
+        syncs: Arc<SyncMonitor>,
+        inline_max: u32,
+        guard: Option<Arc<Store>>,
+    ) -> Self {
         let (purged, _) = watch::channel(log.purged().map(|id| id.index));
         Self {
             durable_term: Arc::new(AtomicU64::new(log.vote().map_or(0, |vote| vote.term))),
@@ -45,6 +53,7 @@ impl LogStore {
             guard,
             purged,
             stages: Arc::default(),
+            syncs,
         }
     }
 
@@ -100,7 +109,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let (tx, rx) = oneshot::channel();
         let vote = vote_to_vlog(vote);
-        self.log
+        let seq = self
+            .log
             .save_vote(
                 vote,
                 Box::new(move |result| {
@@ -108,6 +118,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 }),
             )
             .map_err(to_io)?;
+        self.syncs.submitted(seq);
         rx.await
             .map_err(|_| io::Error::other("the log writer stopped"))?
             .map_err(to_io)?;
@@ -145,7 +156,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             callback.io_completed(result.map_err(to_io));
         });
         planted!("apply-before-commit" => crate::planted_bugs::apply_now(self.guard.as_deref(), &entries)?);
-        self.log.append(entries, done).map_err(to_io)?;
+        self.syncs
+            .submitted(self.log.append(entries, done).map_err(to_io)?);
         Ok(())
     }
 

@@ -9,6 +9,7 @@ use std::time::Instant;
 use nezha_vlog::{Error, Log, Seq, Writer};
 use tokio::sync::watch;
 
+use crate::log::sync_monitor::SyncMonitor;
 use crate::log::write_stages::GroupTimes;
 use nezha_store::Executor;
 
@@ -28,7 +29,12 @@ impl LogWriter {
     /// After a failed write or sync, the log is poisoned and the process exits immediately with
     /// [`EXIT_LOG_FAILED`]. Entries that were not synced must not be acknowledged, and RocksDB's destructor,
     /// which would flush, must not run (I7).
-    pub fn spawn(log: &Log, mut writer: Writer, executor: &Executor) -> io::Result<Self> {
+    pub fn spawn(
+        log: &Log,
+        mut writer: Writer,
+        executor: &Executor,
+        syncs: Arc<SyncMonitor>,
+    ) -> io::Result<Self> {
         writer.on_disk_full(|error| match error {
             Some(error) => tracing::warn!(error, "disk full: the log waits for free space"),
             None => tracing::info!("disk has free space again: the log continues"),
@@ -36,10 +42,12 @@ impl LogWriter {
         let (tx, durable) = watch::channel(log.durable_seq());
         let times = Arc::new(GroupTimes::default());
         let (run_times, step_times) = (times.clone(), times.clone());
+        let run_syncs = syncs.clone();
         let (run_tx, run_executor, step_executor) = (tx.clone(), executor.clone(), executor.clone());
         let run = move |writer: Writer| {
             let result = writer.run(|seq, took| {
                 run_times.record(took);
+                run_syncs.synced(seq);
                 run_tx.send_replace(seq);
             });
             if let Err(error) = result {
@@ -54,6 +62,7 @@ impl LogWriter {
                 Ok(Some(seq)) => {
                     last_group = Instant::now();
                     step_times.record(last_group - begun);
+                    syncs.synced(seq);
                     tx.send_replace(seq);
                 }
                 Ok(None) => {}

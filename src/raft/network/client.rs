@@ -1,5 +1,7 @@
 //! `RaftNetworkV2` over gRPC, with separate connections for replication, control messages and snapshots.
 
+mod own_calls;
+
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
@@ -41,13 +43,10 @@ use crate::types::{MemberAddrs, NodeId, TypeConfig, Vote};
 /// Maximum bytes in flight to one follower. One request is always allowed.
 const WINDOW_BYTES: u64 = 8 << 20;
 
-/// Maximum number of consecutive append streams without progress before this pause. openraft opens a stream for
+/// Maximum number of consecutive append streams without progress before a pause. openraft opens a stream for
 /// each step when it searches for the last entry that both logs have.
 const STREAMS_WITHOUT_PROGRESS_MAX: u32 = 32;
 const REOPEN_PAUSE: Duration = Duration::from_millis(200);
-
-/// Timeout of a check whether a member is reachable.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Log interval during an outage.
 const OUTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -97,47 +96,6 @@ impl NetworkFactory {
     /// Identity of this member.
     pub(crate) fn identity(&self) -> &Arc<PeerIdentity> {
         &self.identity
-    }
-
-    /// Returns whether a member responds and belongs to an initialized cluster.
-    pub(crate) async fn is_reachable(&self, target: NodeId, node: &MemberAddrs) -> bool {
-        let addr = self.identity.addr_of(target).unwrap_or(node.peer_addr.clone());
-        self.is_reachable_at(target, &addr).await
-    }
-
-    /// As [`NetworkFactory::is_reachable`], at this address.
-    pub(crate) async fn is_reachable_at(&self, target: NodeId, addr: &str) -> bool {
-        self.identify(target, addr)
-            .await
-            .is_some_and(|member| member.initialized)
-    }
-
-    /// Requests the feature level and the free space of a member. Both are 0 if it does not respond.
-    pub(crate) async fn describe(&self, target: NodeId, node: &MemberAddrs) -> peer::IdentifyResponse {
-        let addr = self.identity.addr_of(target).unwrap_or(node.peer_addr.clone());
-        self.identify(target, &addr).await.unwrap_or_default()
-    }
-
-    /// Requests a value record from a member. Errors: `NotFound` if it has no intact copy.
-    pub(crate) async fn read_record(
-        &self,
-        target: NodeId,
-        node: &MemberAddrs,
-        request: peer::ReadRecordRequest,
-    ) -> Result<bytes::Bytes, tonic::Code> {
-        // A large record must not delay heartbeats or log entries.
-        let client = self.client(target, node, ConnectionClass::Snapshot);
-        let mut rpc = client.rpc(client.class).map_err(|_| tonic::Code::Unavailable)?;
-        let response = rpc.read_record(client.request(request)).await;
-        Ok(response.map_err(|status| status.code())?.into_inner().record)
-    }
-
-    async fn identify(&self, target: NodeId, addr: &str) -> Option<peer::IdentifyResponse> {
-        let channel = self.connections.channel(target, addr, ConnectionClass::Control);
-        let mut client = PeerServiceClient::new(channel.ok()?);
-        let response = tokio::time::timeout(PROBE_TIMEOUT, client.identify(peer::IdentifyRequest::default()));
-        let member = response.await.ok()?.ok()?.into_inner();
-        ((member.cluster_id, member.node_id) == (self.identity.cluster_id, target)).then_some(member)
     }
 
     fn client(&self, target: NodeId, node: &MemberAddrs, class: ConnectionClass) -> PeerClient {

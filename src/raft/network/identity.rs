@@ -3,12 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use nezha_store::Executor;
 use nezha_store::data_dir::{Identity, PeerError, Peers};
 use nezha_transport::{CLUSTER_ID_HEADER, FROM_HEADER, TO_HEADER};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
@@ -35,8 +36,10 @@ pub struct PeerIdentity {
     /// Runs blocking work, and stops the process.
     pub executor: Executor,
     known_peers: Mutex<KnownPeers>,
-    /// Each open append stream from a leader has a clone.
-    pub(super) append_streams: Arc<()>,
+    /// Number of open append streams from leaders.
+    append_streams: AtomicUsize,
+    /// Notified when one of them has ended.
+    pub(super) append_stream_ended: Notify,
     /// Whether this member has begun a planned stop.
     pub(crate) is_stopping: AtomicBool,
 }
@@ -54,6 +57,16 @@ struct KnownPeers {
     lost_log: BTreeSet<NodeId>,
     /// Lifetime of the tokens that each member issues, in milliseconds. Includes this member.
     token_ttls_ms: BTreeMap<NodeId, u64>,
+}
+
+/// An open append stream from a leader.
+pub(super) struct OpenAppendStream(Arc<PeerIdentity>);
+
+impl Drop for OpenAppendStream {
+    fn drop(&mut self) {
+        self.0.append_streams.fetch_sub(1, Ordering::Relaxed);
+        self.0.append_stream_ended.notify_one();
+    }
 }
 
 fn number(metadata: &MetadataMap, name: &'static str) -> Result<u64, Status> {
@@ -74,14 +87,21 @@ impl PeerIdentity {
             peers,
             executor,
             known_peers: Mutex::default(),
-            append_streams: Arc::default(),
+            append_streams: AtomicUsize::new(0),
+            append_stream_ended: Notify::new(),
             is_stopping: AtomicBool::new(false),
         }
     }
 
     /// Returns whether a leader has an open append stream to this member.
     pub(crate) fn has_append_stream(&self) -> bool {
-        Arc::strong_count(&self.append_streams) > 1
+        self.append_streams.load(Ordering::Relaxed) > 0
+    }
+
+    /// Counts an append stream until the result is dropped.
+    pub(super) fn open_append_stream(self: &Arc<Self>) -> OpenAppendStream {
+        self.append_streams.fetch_add(1, Ordering::Relaxed);
+        OpenAppendStream(self.clone())
     }
 
     /// Returns whether member `id` has recorded this start. Until then it accepts no messages.

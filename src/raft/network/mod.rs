@@ -4,9 +4,12 @@
 pub mod call_stream;
 mod client;
 mod connections;
+pub mod dead_leader;
 mod failures;
+pub mod fences;
 mod identity;
 mod inflights;
+pub mod local_state;
 mod read_calls;
 pub mod read_index;
 mod read_quorum;
@@ -16,3 +19,4 @@ pub(crate) use client::NetworkFactory;
 pub use failures::PeerFailure;
 pub use identity::{EXIT_REFUSED, PeerIdentity};
 pub use server::PeerServer;
+pub(crate) use server::Running;

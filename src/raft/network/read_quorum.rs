@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use super::read_calls::ReadCalls;
 use crate::state_machine::Raft;
-use crate::types::{NodeId, StoredMembership, Vote};
+use crate::types::{NodeId, StoredMembership, Vote, is_quorum};
 
 /// The leader waits for a voter for twice its round-trip time, plus this time.
 const EXTRA_WAIT: Duration = Duration::from_millis(10);
@@ -95,11 +95,11 @@ impl LeaderState {
         Some((voters, longest))
     }
 
-    /// Whether the leader and `others` are a majority; during a change, of both the old and the new voters.
+    /// Whether the leader and `others` are a majority.
     fn is_quorum_with(&self, others: &[NodeId]) -> bool {
-        let confirms = |id: &&NodeId| **id == self.vote.leader_id.node_id || others.contains(id);
-        let mut configs = self.membership.get_joint_config().iter();
-        configs.all(|voters| 2 * voters.iter().filter(confirms).count() > voters.len())
+        is_quorum(&self.membership, |id| {
+            id == self.vote.leader_id.node_id || others.contains(&id)
+        })
     }
 }
 

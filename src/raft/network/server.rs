@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, Stream, StreamExt, stream};
 use nezha_api::peer;
 use nezha_api::peer::peer_service_server::PeerService;
+use nezha_api::v1::WriteId;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{
     AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
@@ -16,14 +17,15 @@ use parking_lot::Mutex;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::call_stream;
-use super::failures::PeerFailures;
+use super::dead_leader::LeaderProbe;
+use super::fences::Fences;
 use super::identity::PeerIdentity;
 use crate::leader_contact::LeaderContact;
 use crate::log::conflict;
 use crate::log::purge_limit::PurgeLimit;
 use crate::network::read_index::ReadIndex;
 use crate::snapshot::Snapshot;
-use crate::snapshot::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses, TransferTimeouts};
+use crate::snapshot::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses};
 use crate::state_machine::{Raft, was_removed};
 use crate::types::addr_problem;
 use crate::types::codec::{
@@ -36,14 +38,15 @@ use nezha_store::data_dir::RecordError;
 
 /// State that exists after Raft has started. Until then, only `Identify` and `AnnounceStart` work.
 #[derive(Clone)]
-struct Running {
-    raft: Raft,
-    store: Arc<Store>,
-    snapshot_receiver: SnapshotReceiver,
-    purge_limit: PurgeLimit,
-    failures: PeerFailures,
-    contact: LeaderContact,
-    reads: ReadIndex,
+pub(crate) struct Running {
+    pub(crate) raft: Raft,
+    pub(crate) store: Arc<Store>,
+    pub(crate) snapshot_receiver: SnapshotReceiver,
+    pub(crate) purge_limit: PurgeLimit,
+    pub(crate) contact: LeaderContact,
+    pub(crate) reads: ReadIndex,
+    pub(crate) probe: LeaderProbe,
+    pub(crate) fences: Arc<Fences>,
 }
 
 /// Implements the peer protocol. Cheap to clone. May be served before Raft has started.
@@ -72,26 +75,7 @@ impl PeerServer {
     }
 
     /// Enables all calls. Errors: Raft was already attached.
-    pub(crate) fn attach(
-        &self,
-        raft: Raft,
-        store: Arc<Store>,
-        purge_limit: PurgeLimit,
-        failures: PeerFailures,
-        contact: LeaderContact,
-        reads: ReadIndex,
-    ) -> Result<(), &'static str> {
-        let snapshot_receiver =
-            SnapshotReceiver::new(store.clone(), Arc::new(raft.clone()), TransferTimeouts::DEFAULT);
-        let running = Running {
-            raft,
-            store,
-            snapshot_receiver,
-            purge_limit,
-            failures,
-            contact,
-            reads,
-        };
+    pub(crate) fn attach(&self, running: Running) -> Result<(), &'static str> {
         self.running.set(running).map_err(|_| "Raft was started twice")
     }
 
@@ -239,10 +223,7 @@ impl PeerService for PeerServer {
         if is_member && known_incarnation == caller.incarnation && are_addrs {
             identity.set_advertised_addrs(caller.node_id, &caller.peer_addr, &caller.client_addr);
         }
-        let marks = self.running.get().map(|running| running.store.marks());
-        let (disk_bytes, available_bytes) = self
-            .running()
-            .map_or((0, 0), |running| *running.store.measured_disk.lock());
+        let local = self.running.get().map(|running| running.probe.local.describe());
         Ok(Response::new(peer::IdentifyResponse {
             cluster_id: identity.cluster_id,
             node_id: identity.node_id,
@@ -254,18 +235,8 @@ impl PeerService for PeerServer {
             confirmed_start: starts.confirmed,
             removed,
             caller_addr: identity.addr_of(caller.node_id).unwrap_or_default(),
-            disk_bytes,
-            available_bytes,
-            is_corrupt: marks.as_ref().is_some_and(|marks| marks.is_corrupt()),
-            has_corrupt_index: marks.as_ref().is_some_and(|marks| marks.has_corrupt_index()),
-            is_minority: marks.is_some_and(|marks| marks.is_minority()),
-            put_bytes: self
-                .running
-                .get()
-                .map(|running| running.store.disk_budget().follower_put_bytes()),
-            is_stopping: identity.is_stopping.load(std::sync::atomic::Ordering::Relaxed),
             lost_log: identity.has_lost_log(caller.node_id),
-            ..peer::IdentifyResponse::default()
+            ..local.unwrap_or_default()
         }))
     }
 
@@ -316,7 +287,7 @@ impl PeerService for PeerServer {
         let (pending, finished) = std::sync::mpsc::channel();
         let broken = Arc::new(Mutex::new(None));
         let reported = broken.clone();
-        let open_stream = self.identity.append_streams.clone();
+        let open_stream = self.identity.open_append_stream();
         let requests = request
             .into_inner()
             // While the disk is full, requests stay in the connection, and flow control stops the sender.
@@ -353,10 +324,22 @@ impl PeerService for PeerServer {
     ) -> Result<Response<peer::AppendResponse>, Status> {
         let from = self.identity.check(request.metadata())?;
         let running = self.running()?;
+        let lacks_quorum = request.get_ref().lacks_quorum;
         let request = append_from_peer(running, request.into_inner())?;
+        // A leader that has lost its majority must not keep this member from electing another one. The
+        // response lets it regain the majority.
+        if lacks_quorum
+            && request.entries.is_empty()
+            && running.contact.current_leader().is_none()
+            && running.store.log().vote().map(vote_from_vlog) == Some(request.vote)
+        {
+            return Ok(self
+                .identity
+                .respond(from, append_response(Ok(request.prev_log_id))));
+        }
         let result = running.raft.append_entries(request).await.map_err(fatal)?;
         if result.is_ok() {
-            running.failures.clear_all();
+            running.probe.network.failures().clear_all();
         }
         Ok(self.identity.respond(from, append_response(result)))
     }
@@ -430,6 +413,24 @@ impl PeerService for PeerServer {
         Ok(self
             .identity
             .respond(from, peer::TransferLeaderResponse { accepted }))
+    }
+
+    async fn probe_leader(
+        &self,
+        request: Request<peer::Vote>,
+    ) -> Result<Response<peer::ProbeLeaderResponse>, Status> {
+        let from = self.identity.check(request.metadata())?;
+        let leader = vote_from_peer(Some(request.into_inner())).map_err(malformed)?;
+        Ok(self
+            .identity
+            .respond(from, self.running()?.probe.probe(leader).await))
+    }
+
+    async fn fence(&self, request: Request<WriteId>) -> Result<Response<peer::FenceResponse>, Status> {
+        let (from, running) = (self.identity.check(request.metadata())?, self.running()?);
+        let fence = running.fences.set(&running.raft, request.get_ref()).await;
+        let fence = fence.ok_or_else(|| Status::unavailable("this member is not the leader of the write"))?;
+        Ok(self.identity.respond(from, fence))
     }
 
     async fn read_record(

@@ -57,13 +57,13 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, tempfile::TempDir> for Builder 
             Arc::new(MapEngine::default())
         };
         let (store, writer, _) = Store::open(data, engine, small_segments()).unwrap();
-        let durable = LogWriter::spawn(store.log(), writer, store.executor())
+        let durable = LogWriter::spawn(store.log(), writer, store.executor(), Arc::default())
             .unwrap()
             .durable();
         let store = Arc::new(store);
         // Without a store that limits purges, because the suite purges entries that it never applied.
-        let log = LogStore::new(store.log().clone(), durable, 128, None);
-        let machine = StateMachine::new(store.clone(), store.clone(), FlushPolicy::default(), &log);
+        let log = LogStore::new(store.log().clone(), durable, Arc::default(), 128, None);
+        let machine = StateMachine::new(1, store.clone(), store.clone(), FlushPolicy::default(), &log);
         Ok((dir, log, Machine(machine, store)))
     }
 }

@@ -26,6 +26,9 @@ pub enum WriteError {
         /// Leader, if this member knows it.
         leader: Option<(NodeId, MemberAddrs)>,
     },
+    /// Nothing was proposed, because the caller has given up this write or a later one.
+    #[error("the id of the write is outdated")]
+    Fenced,
     /// The write was proposed. It may have been applied, or may still be.
     #[error("the outcome of the write is unknown: {reason}")]
     Unknown {

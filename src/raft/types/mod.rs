@@ -2,13 +2,13 @@
 
 pub mod codec;
 pub mod errors;
+pub mod rank;
 pub mod responder;
 
 use std::fmt;
 
 use nezha_api::peer::Promotion;
 use nezha_vlog::Command;
-use openraft::impls::leader_id_adv::LeaderId;
 use openraft::impls::{BoxedErrorSource, InlineBatch, TokioRuntime};
 use openraft::vote::RaftLeaderId;
 use openraft::{ChangeMembers, EntryPayload, OptionalSend, RaftTypeConfig};
@@ -67,7 +67,7 @@ impl RaftTypeConfig for TypeConfig {
     type NodeId = NodeId;
     type Node = MemberAddrs;
     type Term = u64;
-    type LeaderId = LeaderId<Self::Term, Self::NodeId>;
+    type LeaderId = LeaderId;
     type Vote = openraft::impls::Vote<Self::LeaderId>;
     type Membership = Membership;
     type MembershipEdit = ChangeMembers<NodeId, MemberAddrs>;
@@ -85,6 +85,8 @@ impl RaftTypeConfig for TypeConfig {
     type ErrorSource = BoxedErrorSource;
 }
 
+/// A leader: its term and its node. One term can have several leaders.
+pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, NodeId>;
 /// Raft log id: leader (term, node) and index.
 pub type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 /// Raft vote.
@@ -97,6 +99,13 @@ pub type Membership = openraft::Membership<NodeId, MemberAddrs>;
 pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 /// Snapshot metadata.
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
+
+/// Whether the voters for which `is_included` returns true are a majority; during a change, of both the old
+/// and the new voters.
+pub fn is_quorum(membership: &StoredMembership, is_included: impl Fn(NodeId) -> bool) -> bool {
+    let mut configs = membership.membership().get_joint_config().iter();
+    configs.all(|voters| 2 * voters.iter().filter(|id| is_included(**id)).count() > voters.len())
+}
 
 /// Returns what is wrong with the address `host:port`. Port 0 (chosen by the system) is valid only for
 /// listening.

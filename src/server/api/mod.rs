@@ -26,6 +26,7 @@ use crate::gate::Gate;
 use crate::gate::auth::Authorizer;
 use crate::gate::call_context::CallContext;
 use crate::gate::forward::Forwarder;
+use crate::gate::outcome::Outcomes;
 use crate::logging::audit::AuditLog;
 use crate::memory::{Accountant, Purpose};
 use crate::node_state::NodeState;
@@ -127,13 +128,6 @@ impl Services {
             &config.auth,
             audit_log,
         ));
-        let forwarder = Forwarder::new(responder.clone(), readiness.clone(), raft.clone(), dialer);
-        let gate = Arc::new(Gate::new(
-            responder.clone(),
-            readiness.clone(),
-            authorizer.clone(),
-            forwarder,
-        ));
 
         // Creates a handler with clones of the parts before the semicolon.
         macro_rules! handler {
@@ -156,6 +150,14 @@ impl Services {
             values_bytes_max: config.values_bytes_max,
             scan_lifetime: config.scan_lifetime,
         }));
+        let forwarder = Forwarder::new(responder.clone(), readiness.clone(), raft.clone(), dialer);
+        let gate = Arc::new(Gate::new(
+            responder.clone(),
+            readiness.clone(),
+            authorizer.clone(),
+            forwarder,
+            Outcomes::new(responder.clone(), raft.clone(), txn.clone()),
+        ));
         let watches = Arc::new(handler!(WatchHandler {
             responder, readiness, store, watch_hub, gate;
             slow_streams: Default::default(),

@@ -213,6 +213,10 @@ pub struct Config {
     #[arg(long, value_name = "BOOL", default_value = "false")]
     #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub read_replica: bool,
+    /// Lead only if no other member can: for a small voter at a third site. It still stores all data
+    #[arg(long, value_name = "BOOL", default_value = "false")]
+    #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub tie_breaker: bool,
     /// Add, promote and replace members automatically; set it on all members. A node with an empty data
     /// directory joins with a new id, and replaces the member with its name. A removed member deletes its
     /// data and joins again

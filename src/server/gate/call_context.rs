@@ -6,8 +6,12 @@ use std::time::Duration;
 
 use nezha_api::codec::AnyMessage;
 use nezha_api::errors::{self, CallError};
-use nezha_api::transfer_time;
+use nezha_api::log::WriteTag;
+use nezha_api::v1::WriteId;
+use nezha_api::{WRITE_ID_HEADER, transfer_time};
+use nezha_store::command::Author;
 use nezha_store::system::auth::{Auth, Caller};
+use prost::Message;
 use tokio::time::{Instant, timeout_at};
 use tonic::Request;
 use tonic::codegen::http::{HeaderMap, HeaderValue};
@@ -96,6 +100,8 @@ pub struct CallContext {
     pub range_write: Option<Arc<Slot>>,
     /// The call delays other writes of some keys, and so is not delayed itself.
     pub holds_keys: bool,
+    /// The id of a write, from its caller or from the gate.
+    pub write_id: Option<WriteId>,
     /// Counts all memory of the call.
     pub account: Account,
     no_forward: bool,
@@ -147,6 +153,7 @@ impl CallContext {
             copies: None,
             range_write: None,
             holds_keys: false,
+            write_id: write_id_of(metadata, origin),
             account,
         }
     }
@@ -196,7 +203,28 @@ impl CallContext {
             copies: None,
             range_write: None,
             holds_keys: false,
+            write_id: None,
             account: self.account.clone(),
+        }
+    }
+
+    /// Returns the header of the commands of this call.
+    pub fn author(&self) -> Author {
+        let tag = self.write_id.map(
+            |WriteId {
+                 client,
+                 sequence,
+                 member,
+                 ..
+             }| WriteTag {
+                client,
+                sequence,
+                member,
+            },
+        );
+        Author {
+            caller: self.caller,
+            tag,
         }
     }
 
@@ -263,6 +291,9 @@ impl CallContext {
         if self.requires_leader {
             metadata.insert(HAS_LEADER, MetadataValue::from_static("true"));
         }
+        if let Some(id) = self.write_id {
+            metadata.insert_bin(WRITE_ID_HEADER, MetadataValue::from_bytes(&id.encode_to_vec()));
+        }
         // Otherwise the leader uses its default.
         if self.deadline_stated {
             request.set_timeout(self.deadline.saturating_duration_since(Instant::now()));
@@ -283,6 +314,14 @@ pub(super) fn token_of(headers: &HeaderMap) -> Option<HeaderValue> {
 pub(super) fn token_text(header: &HeaderValue) -> &str {
     let text = header.to_str().unwrap_or_default();
     text.strip_prefix("Bearer ").unwrap_or(text)
+}
+
+/// A malformed id names no leader, so that its write is refused.
+fn write_id_of(metadata: &MetadataMap, origin: Origin) -> Option<WriteId> {
+    let bytes = metadata.get_bin(WRITE_ID_HEADER)?.to_bytes();
+    let id = WriteId::decode(bytes.unwrap_or_default()).unwrap_or_default();
+    let member = if origin == Origin::Member { id.member } else { 0 };
+    Some(WriteId { member, ..id })
 }
 
 fn forwarded_caller(metadata: &MetadataMap) -> Option<Caller> {

@@ -28,13 +28,15 @@ macro_rules! first {
 /// Defines a [`Method`] for each row, and [`ROWS`].
 macro_rules! methods {
     ($($name:ident($request:ty): [$($path:literal),+] $(json [$($json:literal),+])?,
-        $ports:ident, $size:ident, $needs:expr, $access:expr $(, shared if $shared:expr)?;)*) => {
+        $ports:ident, $size:ident, $needs:expr, $access:expr $(, shared if $shared:expr)?
+        $(=> $response:ident)?;)*) => {
         $(pub static $name: Method<$request> = Method {
             row: MethodRules {
                 paths: &[$($path),+],
                 json_paths: &[$($($json),+)?],
                 ports: $ports,
                 size: $size,
+                response: first!($(Some(ResponseKind::$response),)? None),
             },
             needs: $needs,
             access: $access,
@@ -48,13 +50,14 @@ macro_rules! methods {
 
 methods! {
     // NAME(request): [gRPC paths] json [paths below /v3/],
-    //     ports, size limit, permissions, where it runs, whether it is forwarded on the shared stream;
+    //     ports, size limit, permissions, where it runs, whether it is forwarded on the shared stream
+    //     => its response, if it may have a write id;
     PUT(v1::PutRequest): ["/nezha.v1.KvService/Put"],
         Both, Value, |put| Need::put(&put.key, put.lease, put.precondition.is_some()),
-        |_| LeaderWrite, shared if |_| true;
+        |_| LeaderWrite, shared if |_| true => Put;
     DELETE(v1::DeleteRequest): ["/nezha.v1.KvService/Delete"],
         Both, Value, |delete| write_key(&delete.key, delete.precondition.is_some()),
-        |_| LeaderWrite, shared if |_| true;
+        |_| LeaderWrite, shared if |_| true => Delete;
     GET(v1::GetRequest): ["/nezha.v1.KvService/Get"],
         Client, Small, |get| read_key(&get.key), |_| Local;
     SCAN(v1::ScanRequest): ["/nezha.v1.KvService/Scan"],
@@ -64,10 +67,15 @@ methods! {
     // Each operation passes the gate as PUT, DELETE or GET.
     PIPELINE(()): ["/nezha.v1.PipelineService/Pipeline"],
         Client, Pipeline, any_user, |_| Local;
+    PREPARE(v1::PrepareRequest): ["/nezha.v1.OutcomeService/Prepare"],
+        Client, Small, any_user, |_| Local;
+    // The handler returns only the responses to the writes of the caller.
+    RESOLVE(v1::ResolveRequest): ["/nezha.v1.OutcomeService/Resolve"],
+        Client, Small, any_user, |_| Local;
 
     ETCD_PUT(etcd::PutRequest): ["/etcdserverpb.KV/Put"] json ["kv/put"],
         Both, Value, |put| Need::put(&put.key, put.lease, put.prev_kv),
-        |_| LeaderWrite, shared if |put| !put.prev_kv;
+        |_| LeaderWrite, shared if |put| !put.prev_kv => EtcdPut;
     RANGE(etcd::RangeRequest): ["/etcdserverpb.KV/Range", "/nezha.v1.TxnService/Range"] json ["kv/range"],
         Client, Small, |range| vec![Need::read(&range.key, &range.range_end)], |_| Local;
     // As in etcd, the JSON gateway does not have it.
@@ -75,15 +83,15 @@ methods! {
         Client, Small, |range| vec![Need::read(&range.key, &range.range_end)], |_| Local;
     DELETE_RANGE(etcd::DeleteRangeRequest):
         ["/etcdserverpb.KV/DeleteRange", "/nezha.v1.TxnService/DeleteRange"] json ["kv/deleterange"],
-        Both, Small, Need::delete, |_| LeaderWrite, shared if |delete| !delete.prev_kv;
+        Both, Small, Need::delete, |_| LeaderWrite, shared if |delete| !delete.prev_kv => DeleteRange;
     TXN(etcd::TxnRequest): ["/etcdserverpb.KV/Txn", "/nezha.v1.TxnService/Txn"] json ["kv/txn"],
-        Both, Txn, Need::txn, txn_access, shared if txn_shares_stream;
+        Both, Txn, Need::txn, txn_access, shared if txn_shares_stream => Txn;
     WATCH(etcd::WatchRequest): ["/etcdserverpb.Watch/Watch", "/nezha.v1.WatchService/Watch"] json ["watch"],
         Client, WatchStream, watch, |_| Watch;
 
     COMPACT(etcd::CompactionRequest):
         ["/etcdserverpb.KV/Compact", "/nezha.v1.HistoryService/Compact"] json ["kv/compaction"],
-        Both, Small, root, |_| LeaderWrite;
+        Both, Small, root, |_| LeaderWrite => Header;
     VERSIONS(v1::VersionsRequest): ["/nezha.v1.HistoryService/Versions"],
         Client, Small, |versions| read_key(&versions.key), |_| Local;
     REVISION_AT(v1::RevisionAtRequest): ["/nezha.v1.HistoryService/RevisionAt"],
@@ -103,11 +111,11 @@ methods! {
 
     LEASE_GRANT(etcd::LeaseGrantRequest):
         ["/etcdserverpb.Lease/LeaseGrant", "/nezha.v1.LeaseService/Grant"] json ["lease/grant"],
-        Both, Small, any_user, |_| LeaderWrite, shared if |_| true;
+        Both, Small, any_user, |_| LeaderWrite, shared if |_| true => LeaseGrant;
     LEASE_REVOKE(etcd::LeaseRevokeRequest):
         ["/etcdserverpb.Lease/LeaseRevoke", "/nezha.v1.LeaseService/Revoke"]
         json ["lease/revoke", "kv/lease/revoke"],
-        Both, Small, |revoke| write_lease(revoke.id), |_| LeaderWrite, shared if |_| true;
+        Both, Small, |revoke| write_lease(revoke.id), |_| LeaderWrite, shared if |_| true => Header;
     LEASE_TIME_TO_LIVE(etcd::LeaseTimeToLiveRequest):
         ["/etcdserverpb.Lease/LeaseTimeToLive", "/nezha.v1.LeaseService/TimeToLive"]
         json ["lease/timetolive", "kv/lease/timetolive"],
@@ -222,13 +230,13 @@ methods! {
         Client, Small, anybody, |_| Local;
     AUTH_ENABLE(etcd::AuthEnableRequest):
         ["/etcdserverpb.Auth/AuthEnable", "/nezha.v1.AuthService/AuthEnable"] json ["auth/enable"],
-        Both, Small, root, |_| LeaderWrite;
+        Both, Small, root, |_| LeaderWrite => Header;
     AUTH_DISABLE(etcd::AuthDisableRequest):
         ["/etcdserverpb.Auth/AuthDisable", "/nezha.v1.AuthService/AuthDisable"] json ["auth/disable"],
-        Both, Small, root, |_| LeaderWrite;
+        Both, Small, root, |_| LeaderWrite => Header;
     USER_ADD(etcd::AuthUserAddRequest):
         ["/etcdserverpb.Auth/UserAdd", "/nezha.v1.AuthService/UserAdd"] json ["auth/user/add"],
-        Both, Small, root, |_| LeaderWrite;
+        Both, Small, root, |_| LeaderWrite => Header;
     USER_GET(etcd::AuthUserGetRequest):
         ["/etcdserverpb.Auth/UserGet", "/nezha.v1.AuthService/UserGet"] json ["auth/user/get"],
         Client, Small, |get| vec![Need::User(get.name.clone())], |_| Local;
@@ -237,21 +245,21 @@ methods! {
         Client, Small, root, |_| Local;
     USER_DELETE(etcd::AuthUserDeleteRequest):
         ["/etcdserverpb.Auth/UserDelete", "/nezha.v1.AuthService/UserDelete"] json ["auth/user/delete"],
-        Both, Small, root, |_| LeaderWrite;
+        Both, Small, root, |_| LeaderWrite => Header;
     USER_CHANGE_PASSWORD(etcd::AuthUserChangePasswordRequest):
         ["/etcdserverpb.Auth/UserChangePassword", "/nezha.v1.AuthService/UserChangePassword"]
         json ["auth/user/changepw"],
-        Both, Small, root, |_| LeaderWrite;
+        Both, Small, root, |_| LeaderWrite => Header;
     USER_GRANT_ROLE(etcd::AuthUserGrantRoleRequest):
         ["/etcdserverpb.Auth/UserGrantRole", "/nezha.v1.AuthService/UserGrantRole"] json ["auth/user/grant"],
-        Both, Small, root, |_| LeaderWrite;
+        Both, Small, root, |_| LeaderWrite => Header;
     USER_REVOKE_ROLE(etcd::AuthUserRevokeRoleRequest):
         ["/etcdserverpb.Auth/UserRevokeRole", "/nezha.v1.AuthService/UserRevokeRole"]
         json ["auth/user/revoke"],
-        Both, Small, root, |_| LeaderWrite;
+        Both, Small, root, |_| LeaderWrite => Header;
     ROLE_ADD(etcd::AuthRoleAddRequest):
         ["/etcdserverpb.Auth/RoleAdd", "/nezha.v1.AuthService/RoleAdd"] json ["auth/role/add"],
-        Both, Small, root, |_| LeaderWrite;
+        Both, Small, root, |_| LeaderWrite => Header;
     ROLE_GET(etcd::AuthRoleGetRequest):
         ["/etcdserverpb.Auth/RoleGet", "/nezha.v1.AuthService/RoleGet"] json ["auth/role/get"],
         Client, Small, |get| vec![Need::Role(get.role.clone())], |_| Local;
@@ -260,19 +268,19 @@ methods! {
         Client, Small, root, |_| Local;
     ROLE_DELETE(etcd::AuthRoleDeleteRequest):
         ["/etcdserverpb.Auth/RoleDelete", "/nezha.v1.AuthService/RoleDelete"] json ["auth/role/delete"],
-        Both, Small, root, |_| LeaderWrite;
+        Both, Small, root, |_| LeaderWrite => Header;
     ROLE_GRANT_PERMISSION(etcd::AuthRoleGrantPermissionRequest):
         ["/etcdserverpb.Auth/RoleGrantPermission", "/nezha.v1.AuthService/RoleGrantPermission"]
         json ["auth/role/grant"],
-        Both, Small, root, |_| LeaderWrite;
+        Both, Small, root, |_| LeaderWrite => Header;
     ROLE_REVOKE_PERMISSION(etcd::AuthRoleRevokePermissionRequest):
         ["/etcdserverpb.Auth/RoleRevokePermission", "/nezha.v1.AuthService/RoleRevokePermission"]
         json ["auth/role/revoke"],
-        Both, Small, root, |_| LeaderWrite;
+        Both, Small, root, |_| LeaderWrite => Header;
     CAN(v1::CanRequest): ["/nezha.v1.AuthService/Can"],
         Client, Small, |can| vec![Need::User(can.user.clone())], |_| Local;
     ROTATE_KEY(v1::RotateKeyRequest): ["/nezha.v1.AuthService/RotateKey"],
-        Both, Small, root, |_| LeaderWrite;
+        Both, Small, root, |_| LeaderWrite => Header;
 
     STANDARD(()): [
             "/grpc.health.v1.Health/Check",
@@ -346,6 +354,21 @@ pub struct MethodRules {
     pub ports: Ports,
     /// The limit of its requests.
     pub size: Size,
+    /// Set if the method makes at most one change, in one log entry, so that its calls may have a write id.
+    pub response: Option<ResponseKind>,
+}
+
+/// The response to a write, which a member can create from the result of its command.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ResponseKind {
+    Put,
+    Delete,
+    EtcdPut,
+    DeleteRange,
+    Txn,
+    LeaseGrant,
+    /// Only a header in etcd's form.
+    Header,
 }
 
 impl MethodRules {
@@ -409,6 +432,6 @@ pub enum Access {
     Watch,
     /// On the leader, which alone has the state. The call can be repeated after a broken connection.
     LeaderRead,
-    /// On the leader. After a broken connection, the outcome is unknown.
+    /// On the leader. After a broken connection, the outcome is unknown, unless the call has a write id.
     LeaderWrite,
 }

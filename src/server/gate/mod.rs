@@ -13,6 +13,7 @@ pub mod key_ranges;
 pub mod leader_connection;
 pub mod methods;
 mod needs;
+pub mod outcome;
 pub mod read_point;
 pub mod refusal;
 pub mod write_stream;
@@ -28,12 +29,13 @@ use tokio::time::Instant;
 
 use crate::memory::{Admitted, Reply, Respond};
 use crate::metrics::PROPOSALS_FAILED;
-use crate::node_state::{Readiness, Responder};
+use crate::node_state::{LeaderInfo, Readiness, Responder};
 use any_method::{AnyMethod, AnyRequest, RequestMessage};
 use auth::{Authorization, Authorizer};
 use call_context::CallContext;
 use forward::Forwarder;
-use methods::{Access, Method};
+use methods::{Access, Method, ResponseKind};
+use outcome::{Outcomes, SentWrite};
 
 /// Which member serves a call now.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,6 +52,7 @@ pub struct Gate {
     readiness: Arc<Readiness>,
     pub authorizer: Arc<Authorizer>,
     forwarder: Forwarder,
+    pub outcomes: Outcomes,
 }
 
 impl Gate {
@@ -59,12 +62,14 @@ impl Gate {
         readiness: Arc<Readiness>,
         authorizer: Arc<Authorizer>,
         forwarder: Forwarder,
+        outcomes: Outcomes,
     ) -> Self {
         Self {
             responder,
             readiness,
             authorizer,
             forwarder,
+            outcomes,
         }
     }
 
@@ -111,8 +116,15 @@ impl Gate {
                 "the request to be admitted and read",
             ));
         }
-        match &self.responder.leader_info().leader {
+        let info = self.responder.leader_info();
+        if has_outdated_id(call, &info) {
+            return Err(self.responder.outdated_write_id());
+        }
+        match &info.leader {
             Some(leader) if leader.id == self.responder.node_id => {
+                if call.write_id.is_some_and(|id| id.leader_id != leader.id) {
+                    return Err(self.responder.outdated_write_id());
+                }
                 self.readiness.check_not_minority().map(|()| Route::Local)
             }
             Some(leader) if call.may_forward() => Ok(Route::Forward(leader.clone())),
@@ -121,7 +133,8 @@ impl Gate {
     }
 
     /// Admits a unary call, and serves it with `handler` or forwards it. Repeats it if it has found no leader
-    /// and has changed nothing, for as long as [`Readiness::wait_for_leader`] allows.
+    /// and has changed nothing, for as long as [`Readiness::wait_for_leader`] allows. Repeats a write
+    /// without a response if [`Outcomes`] shows that it can no longer commit.
     ///
     /// Errors: from `handler`, [`Gate::admit`] and [`Forwarder::forward`].
     pub async fn serve<Q, A, R, F>(
@@ -152,36 +165,112 @@ impl Gate {
         handler: &(dyn Fn(AnyMessage, CallContext) -> ReplyFuture<'a> + Sync),
         decode: Decode,
     ) -> Reply<AnyMessage> {
-        let started = Instant::now();
+        let mut search = self.readiness.search_leader();
         let mut authorization = self
             .authorizer
             .authorize(AnyRequest::new(method, &message), &mut call)
             .await?;
+        let is_write = method.access(message.as_any()) == Access::LeaderWrite;
+        let kind = method.row().response.filter(|_| is_write);
+        let given_id = call.write_id.filter(|_| kind.is_some());
         loop {
+            call.write_id = given_id;
             let route = self.route(AnyRequest::new(method, &message), &call);
-            // Other calls keep no copy, so that the handler can free a large value early.
-            let may_repeat = call.waits_for_leader() || !matches!(route, Ok(Route::Local));
-            let copy = may_repeat.then(|| (message.clone(), call.clone()));
-            let result = match route {
-                Ok(Route::Local) => handler(message, call).await,
+            let write = kind.and_then(|kind| Some((self.outcomes.start(&mut call, &search.info)?, kind)));
+            // The handler can free a large value early if there is no copy.
+            let may_repeat = call.waits_for_leader()
+                || !matches!(route, Ok(Route::Local))
+                || write.is_some() && given_id.is_none();
+            let copy = may_repeat.then(|| message.clone());
+            let mut result = match route {
+                Ok(Route::Local) => {
+                    let context = call.clone();
+                    if copy.is_none() {
+                        // The handler releases it together with the request.
+                        call.permit = None;
+                    }
+                    handler(message, context).await.map(Some)
+                }
                 Ok(Route::Forward(leader)) => {
+                    let forwarding = self.forwarder.forward(&leader, method, message, &call, decode);
                     // Boxed, so that the future of a local call stays small.
-                    Box::pin(self.forwarder.forward(&leader, method, message, &call, decode)).await
+                    Box::pin(self.wait_forwarded(forwarding, write, &call, decode)).await
                 }
                 Err(error) => Err(error),
             };
-            let Some(copy) = copy.filter(|_| result.as_ref().is_err_and(lacks_leader)) else {
-                return authorization.finish(result);
-            };
-            (message, call) = copy;
-            if !self.readiness.wait_for_leader(&call, started).await {
-                if call.may_forward() && method.access(message.as_any()) == Access::LeaderWrite {
-                    PROPOSALS_FAILED.inc();
+            if let (Some(write), Err(error)) = (write, &result)
+                && error.reason == Some(Reason::OutcomeUnknown)
+                && Instant::now() < call.deadline
+            {
+                result = Box::pin(self.resolve(write, &call, decode)).await.or(result);
+            }
+            let error = match result {
+                Ok(Some(reply)) => return authorization.finish(Ok(reply)),
+                Ok(None) => {
+                    search = self.readiness.search_leader();
+                    self.responder.not_leader()
                 }
-                return authorization.finish(result);
+                Err(error) => error,
+            };
+            let is_repeated = copy.is_some()
+                && lacks_leader(&error)
+                && !given_id.is_some_and(|_| has_outdated_id(&call, &self.responder.leader_info()))
+                && self.readiness.wait_for_leader(&call, &mut search).await;
+            match copy.filter(|_| is_repeated) {
+                // Only its sender can replace an id.
+                Some(_) if given_id.is_some() => {
+                    return authorization.finish(Err(self.responder.outdated_write_id()));
+                }
+                Some(copy) => message = copy,
+                None => {
+                    if lacks_leader(&error) && call.may_forward() && is_write && given_id.is_none() {
+                        PROPOSALS_FAILED.inc();
+                    }
+                    return authorization.finish(Err(error));
+                }
             }
         }
     }
+
+    /// Waits for the response of the leader, or else for the outcome of a write after the leader was
+    /// replaced: a leader that hangs or is cut off keeps its connections open. Returns `None` if the write
+    /// can no longer commit.
+    async fn wait_forwarded(
+        &self,
+        forwarding: impl Future<Output = Reply<AnyMessage>>,
+        write: Option<(SentWrite, ResponseKind)>,
+        call: &CallContext,
+        decode: Decode,
+    ) -> Result<Option<Admitted<AnyMessage>>, CallError> {
+        let resolved = async {
+            self.outcomes.wait_later_leader(&write?.0).await;
+            Box::pin(self.resolve(write?, call, decode)).await.ok()
+        };
+        tokio::select! {
+            biased;
+            reply = forwarding => reply.map(Some),
+            Some(reply) = resolved => Ok(reply),
+        }
+    }
+
+    /// Returns the response to a write that has taken effect; `None` if it can no longer commit.
+    async fn resolve(
+        &self,
+        (write, kind): (SentWrite, ResponseKind),
+        call: &CallContext,
+        decode: Decode,
+    ) -> Result<Option<Admitted<AnyMessage>>, CallError> {
+        let Some(Admitted(response, permit)) = self.outcomes.response(write, kind, call).await? else {
+            return Ok(None);
+        };
+        Ok(Some(Admitted(decode(&mut &response[..])?, permit)))
+    }
+}
+
+/// Whether the caller has sent a write id for an earlier leader than that of `info`.
+fn has_outdated_id(call: &CallContext, info: &LeaderInfo) -> bool {
+    let ids = call.write_id.zip(info.leader.as_ref());
+    ids.is_some_and(|(id, leader)| (id.term, id.leader_id) < (info.term, leader.id))
 }
 
 /// The future of a handler with any type of response.

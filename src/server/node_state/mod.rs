@@ -15,10 +15,9 @@ use nezha_store::data_dir::Identity;
 
 use crate::config::Config;
 use crate::watch::Hub;
-use responder::LeaderInfo;
 
 pub use readiness::{CORRUPT_ALARM, REVISION_WAIT, Readiness};
-pub use responder::Responder;
+pub use responder::{LeaderInfo, Responder};
 pub use start_phase::{Phase, StartPhase};
 pub use token_key::TokenKeys;
 

@@ -21,6 +21,9 @@ const LEADER_INTERVAL_MAX: Duration = Duration::from_millis(50);
 /// Number of election timeouts without a leader after which the streams that require one end. With the time
 /// until the loss of the leader is noticed, this is at least three, as in etcd.
 const LEADERLESS_TIMEOUTS: u32 = 2;
+/// Number of election timeouts without a leader for which calls wait, if a majority responds. This is enough
+/// for several elections.
+const ELECTION_TIMEOUTS: u32 = 4;
 /// Maximum time for which a stale read or a progress notification waits for a revision that this member has
 /// returned.
 pub const REVISION_WAIT: Duration = Duration::from_secs(1);
@@ -36,6 +39,10 @@ pub struct Readiness {
     pub(crate) store: Arc<Store>,
     /// Whether this node has had no leader for [`LEADERLESS_TIMEOUTS`].
     is_leaderless: watch::Sender<bool>,
+    /// Whether this node has lost its leader recently, and reaches a majority.
+    is_electing: AtomicBool,
+    /// Notified when the leader or [`Readiness::expects_leader`] changes, and when this node stops.
+    pub(crate) leader_changed: Notify,
     election_timeout: Duration,
     stopping: AtomicBool,
     stopped: Notify,
@@ -51,6 +58,8 @@ impl Readiness {
             store: responder.store.clone(),
             responder,
             is_leaderless: watch::Sender::new(false),
+            is_electing: AtomicBool::new(false),
+            leader_changed: Notify::new(),
             election_timeout,
             stopping: AtomicBool::new(false),
             stopped: Notify::new(),
@@ -63,6 +72,7 @@ impl Readiness {
     pub fn stop_admission(&self) {
         self.stopping.store(true, Ordering::Release);
         self.stopped.notify_waiters();
+        self.leader_changed.notify_waiters();
     }
 
     /// Waits until a stream or a waiting call must end, and returns its error: this node is stopping, or has
@@ -87,11 +97,26 @@ impl Readiness {
         drop(self.is_leaderless.subscribe().wait_for(|is_lost| *is_lost).await);
     }
 
+    /// Whether a transfer or an election will soon give this node a new leader.
+    pub fn expects_leader(&self) -> bool {
+        self.is_electing.load(Ordering::Relaxed) || self.raft.is_leader_changing()
+    }
+
+    /// Waits until this node has no leader and expects none.
+    pub async fn wait_no_majority(&self) {
+        loop {
+            let changed = self.leader_changed.notified();
+            if self.responder.leader.load().leader.is_none() && !self.expects_leader() {
+                return;
+            }
+            changed.await;
+        }
+    }
+
     /// Checks that this node has a leader or is about to have one, if a call requires that. Errors:
     /// NO_LEADER.
     pub fn check_leader(&self, requires_leader: bool) -> Result<(), CallError> {
-        if requires_leader && self.responder.leader.load().leader.is_none() && !self.raft.is_leader_changing()
-        {
+        if requires_leader && self.responder.leader.load().leader.is_none() && !self.expects_leader() {
             return Err(self.responder.not_leader());
         }
         Ok(())
@@ -246,6 +271,7 @@ impl Readiness {
         let mut changes = self.raft.changes();
         let mut last_leader = None;
         let mut had_leader = Instant::now();
+        let mut has_expected = false;
         loop {
             let metrics = self.raft.metrics();
             self.raft.track_commits();
@@ -257,6 +283,11 @@ impl Readiness {
             if is_leaderless != *self.is_leaderless.borrow() {
                 self.is_leaderless.send_replace(is_leaderless);
             }
+            let is_electing = info.leader.is_none()
+                && last_leader.is_some()
+                && had_leader.elapsed() < ELECTION_TIMEOUTS * self.election_timeout
+                && self.raft.may_reach_majority();
+            self.is_electing.store(is_electing, Ordering::Relaxed);
             if info != **self.responder.leader.load() {
                 if info.leader != self.responder.leader.load().leader {
                     match &info.leader {
@@ -270,6 +301,11 @@ impl Readiness {
                     }
                 }
                 self.responder.leader.store(Arc::new(info));
+                self.raft.notify_leader_change();
+                self.leader_changed.notify_waiters();
+            }
+            if std::mem::replace(&mut has_expected, self.expects_leader()) != has_expected {
+                self.leader_changed.notify_waiters();
             }
             if let Some(reason) = metrics.stopped {
                 return reason;

@@ -105,6 +105,11 @@ impl Responder {
         errors::not_leader(&self.name, self.leader_info().term, self.leader_hint())
     }
 
+    /// Returns the error NOT_LEADER (proposed=false) for a write whose client must create a new id.
+    pub fn outdated_write_id(&self) -> CallError {
+        errors::outdated_write_id(&self.name, self.leader.load().leader.clone())
+    }
+
     /// Adds the leader to the error of a call that only this member cannot serve, unless it is the leader.
     pub fn with_leader(&self, mut error: CallError) -> CallError {
         error.leader = self.leader_hint();

@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 
 use http_body_util::Limited;
 use nezha_api::peer::peer_service_server::{PeerService, PeerServiceServer};
+use nezha_api::v1::WriteId;
 use nezha_api::{MESSAGE_BYTES_MAX, peer};
 use tokio::sync::watch;
 use tonic::body::Body;
@@ -255,6 +256,17 @@ impl PeerService for PeerPort {
         request: Request<peer::TransferLeaderRequest>,
     ) -> Result<Response<peer::TransferLeaderResponse>, Status> {
         self.server()?.transfer_leader(request).await
+    }
+
+    async fn probe_leader(
+        &self,
+        request: Request<peer::Vote>,
+    ) -> Result<Response<peer::ProbeLeaderResponse>, Status> {
+        self.server()?.probe_leader(request).await
+    }
+
+    async fn fence(&self, request: Request<WriteId>) -> Result<Response<peer::FenceResponse>, Status> {
+        self.server()?.fence(request).await
     }
 
     async fn read_record(

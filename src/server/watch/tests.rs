@@ -142,7 +142,11 @@ impl Fixture {
             });
         }
         let prepared = txn::prepare(request, &self.store.super_version(), &|| false).unwrap();
-        self.append(command::txn(Default::default(), prepared.txn, &prepared.values));
+        self.append(command::txn(
+            command::Author::default(),
+            prepared.txn,
+            &prepared.values,
+        ));
     }
 
     fn model(&mut self, operation: &Operation, mod_revision: i64) {

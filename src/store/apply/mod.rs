@@ -42,7 +42,7 @@ pub type ApplyResult = Result<CommandResult, Refusal>;
 pub struct ApplyContext<'a> {
     /// Returns the highest node id of an encoded membership.
     pub max_node_id: &'a dyn Fn(&Bytes) -> u64,
-    /// Whether this member responds to the client that has sent the entry with this log index.
+    /// Whether this member needs the results of the operations in the entry with this log index.
     pub responds: &'a dyn Fn(u64) -> bool,
     /// Receives all changes of each entry that has changed keys, in the order of the log, as soon as readers
     /// can see them. It must not block. Without it, apply builds a list of changes only for the history.
@@ -247,6 +247,10 @@ fn apply_batch(
                 revision: batch.state.revision,
                 log_index: entry.log_id.index,
                 txn,
+                lease: request.as_ref().and_then(|(_, request)| match **request {
+                    Request::LeaseGrant(grant) => Some(grant),
+                    _ => None,
+                }),
                 super_version: None,
                 view: None,
             }),

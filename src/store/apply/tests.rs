@@ -24,7 +24,7 @@ use prost::Message;
 use super::*;
 use crate::index::{Engine, MapEngine, RocksEngine, RocksOptions, ScanItem, ScanRange};
 use crate::tests::fixture::Fixture;
-use crate::txn::{OperationResult, RangeRead, prepare};
+use crate::txn::{OperationResult, RANGES_BYTES_MAX, RangeMemory, RangeRead, prepare};
 
 fn put(key: &'static str, value: &'static str) -> Op {
     Op::RequestPut(PutRequest {
@@ -166,7 +166,9 @@ impl Machine {
 
 /// Returns the keys of the range reads of a transaction.
 fn read_keys(mut result: CommandResult) -> Vec<Vec<Bytes>> {
-    result.read_pending(&|| false).unwrap();
+    result
+        .read_pending(RangeMemory::new(RANGES_BYTES_MAX), &|| false)
+        .unwrap();
     let mut reads = Vec::new();
     for operation in result.txn.operations {
         let OperationResult::Range {
@@ -189,7 +191,7 @@ fn revisions_count_the_entries_that_change_keys() {
         machine.node.command(Command::delete(b"absent"));
         machine.node.command(Command::put(b"a", b"1"));
         machine.node.command(command::put(
-            Default::default(),
+            command::Author::default(),
             "a".into(),
             "2".into(),
             0,
@@ -341,9 +343,11 @@ fn a_transaction_with_outdated_values_is_refused() {
             machine
                 .node
                 .command(Command::put(b"a", b"a long value, not inline"));
-            machine
-                .node
-                .command(command::txn(Default::default(), prepared.txn, &prepared.values));
+            machine.node.command(command::txn(
+                command::Author::default(),
+                prepared.txn,
+                &prepared.values,
+            ));
             assert_eq!(machine.last_result().err(), Some(Refusal::Conflict));
         }
         machine.txn(keep).unwrap();

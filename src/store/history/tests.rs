@@ -89,8 +89,11 @@ impl HistoryStore {
 
     fn txn(&mut self, operations: Vec<Op>) {
         let prepared = self.prepare(operations);
-        self.node
-            .command(command::txn(Default::default(), prepared.txn, &prepared.values));
+        self.node.command(command::txn(
+            command::Author::default(),
+            prepared.txn,
+            &prepared.values,
+        ));
     }
 
     fn state(&self) -> AppliedState {

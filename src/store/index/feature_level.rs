@@ -5,6 +5,8 @@
 //! of the header, and each change of their effect needs a new level: increment [`LEVEL_MAX`], and return
 //! the new level from [`needed_by`].
 
+use std::sync::LazyLock;
+
 use nezha_api::log::TokenKey;
 use nezha_api::log::auth_change::Change;
 use nezha_api::log::request::Request;
@@ -12,10 +14,12 @@ use nezha_api::log::request::Request;
 /// Level of an empty store, and of all commands whose header states no level. Lower levels were never
 /// released.
 pub const FIRST: u32 = 3;
-/// Level of the version after 0.2: keys of tokens are private.
+/// First level after that of version 0.2: keys of tokens are private.
 pub const V0_3: u32 = 4;
+/// Commands may have a `WriteTag`, and all members can resolve the outcome of a write.
+pub const WRITE_IDS: u32 = 5;
 /// Highest level that this build can apply.
-const LEVEL_MAX: u32 = V0_3;
+const LEVEL_MAX: u32 = WRITE_IDS;
 
 /// Data needs a newer build.
 #[derive(Debug, thiserror::Error)]
@@ -31,7 +35,7 @@ pub struct UnsupportedLevel {
 
 /// Returns the highest level that this build supports.
 pub fn supported() -> u32 {
-    LEVEL_MAX + u32::from(has_next_level())
+    LEVEL_MAX + u32::from(has_next_level()) - u32::from(has_previous_level())
 }
 
 /// Checks that this build supports the level that `what` needs.
@@ -79,5 +83,13 @@ fn token_key(request: &Request) -> Option<&TokenKey> {
 /// Whether this is a test build of the next release, in which alarms are a new kind of entry. Needs the
 /// feature `testing`.
 fn has_next_level() -> bool {
-    cfg!(feature = "testing") && std::env::var_os("NEZHA_NEXT_FEATURE_LEVEL").is_some()
+    static IS_SET: LazyLock<bool> = LazyLock::new(|| std::env::var_os("NEZHA_NEXT_FEATURE_LEVEL").is_some());
+    cfg!(feature = "testing") && *IS_SET
+}
+
+/// Whether this is a test build that lacks the highest level. Needs the feature `testing`.
+fn has_previous_level() -> bool {
+    static IS_SET: LazyLock<bool> =
+        LazyLock::new(|| std::env::var_os("NEZHA_PREVIOUS_FEATURE_LEVEL").is_some());
+    cfg!(feature = "testing") && *IS_SET
 }

@@ -102,10 +102,10 @@ impl LogGen {
         };
         self.writes.push((record.clone(), precondition));
         let command = if is_delete {
-            command::delete(Default::default(), &record.key, precondition)
+            command::delete(command::Author::default(), &record.key, precondition)
         } else {
             command::put(
-                Default::default(),
+                command::Author::default(),
                 record.key.clone(),
                 Bytes::new(),
                 0,

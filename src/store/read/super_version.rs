@@ -13,7 +13,7 @@ use rustix::io::Errno;
 
 use crate::error::StoreError;
 use crate::history::HistoryReader;
-use crate::index::{Index, IndexEntry, ValueLocation};
+use crate::index::{Index, IndexEntry, IndexError, IndexView, ValueLocation};
 use crate::marks::Marks;
 
 /// Maximum number of records that are requested from other members at once. They share one round trip.
@@ -216,18 +216,10 @@ impl SuperVersion {
         mod_revision: u64,
     ) -> Result<Option<Bytes>, StoreError> {
         let found = self.index.with_view(|view| {
-            let state = view.state();
-            // The oldest bucket also has values that were replaced up to the compacted revision.
-            let oldest = state
-                .history
-                .buckets
-                .first()
-                .map_or(state.revision, |bucket| bucket.first - 1);
             planted!("repair-other-version" => return view.get(key));
-            HistoryReader::new(view).get(key, mod_revision.max(oldest))
+            find_write(view, key, log_index, mod_revision)
         })??;
-        let is_wanted = |entry: &IndexEntry| entry.log_index == log_index || planted!("repair-other-version");
-        let Some(entry) = found.filter(|entry| is_wanted(entry) && !self.marks.is_minority()) else {
+        let Some(entry) = found.filter(|_| !self.marks.is_minority()) else {
             return Ok(None);
         };
         Ok(Some(encode_record(
@@ -255,6 +247,25 @@ impl SuperVersion {
             .get(segment)
             .map(|segment| segment.summary().record_bytes)
     }
+}
+
+/// Returns the index entry that log entry `log_index` has written for `key` at `mod_revision`; `None` if it
+/// is neither current nor in the history. Blocking.
+pub(crate) fn find_write(
+    view: &dyn IndexView,
+    key: &[u8],
+    log_index: u64,
+    mod_revision: u64,
+) -> Result<Option<IndexEntry>, IndexError> {
+    let state = view.state();
+    // The oldest bucket also has values that were replaced up to the compacted revision.
+    let oldest = state
+        .history
+        .buckets
+        .first()
+        .map_or(state.revision, |bucket| bucket.first - 1);
+    let found = HistoryReader::new(view).get(key, mod_revision.max(oldest))?;
+    Ok(found.filter(|entry| entry.log_index == log_index))
 }
 
 /// Converts the errors of a bad sector, and of a truncated or missing file. A repair replaces these too.

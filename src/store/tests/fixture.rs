@@ -157,7 +157,11 @@ impl Fixture {
 
     pub fn txn(&mut self, request: TxnRequest) {
         let prepared = txn::prepare(request, &self.store.super_version(), &|| false).unwrap();
-        self.command(command::txn(Default::default(), prepared.txn, &prepared.values));
+        self.command(command::txn(
+            command::Author::default(),
+            prepared.txn,
+            &prepared.values,
+        ));
     }
 
     /// Appends a write, and adds its effect to the expected rows.

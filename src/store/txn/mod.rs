@@ -9,6 +9,7 @@
 mod auth_error;
 mod compare;
 mod count;
+mod detached;
 mod pending;
 mod prepare;
 mod range;
@@ -18,6 +19,7 @@ mod result;
 pub use auth_error::AuthError;
 pub use compare::{Branch, Step, TxnState};
 pub use count::CountCache;
+pub use detached::DetachedResult;
 pub use pending::PendingRange;
 pub use prepare::{PreparedTxn, compared_keys, copied_keys, prepare, reads_values};
 pub use range::{

@@ -9,7 +9,7 @@ use super::range::{
 use crate::PinnedView;
 
 /// A range to read in the state before its transaction.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct PendingRange {
     pub(crate) request: RangeRequest,
     /// The earlier writes of the transaction.

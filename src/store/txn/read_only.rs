@@ -49,6 +49,7 @@ fn read_view(
         revision: state.revision,
         log_index: state.applied.map_or(0, |id| id.index),
         txn,
+        lease: None,
         super_version: Some(super_version.clone()),
         view: None,
     }))

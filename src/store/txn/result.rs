@@ -4,15 +4,16 @@ use std::fmt;
 use std::sync::Arc;
 
 use nezha_api::etcd::AlarmType;
+use nezha_api::log::LeaseGrant;
 use nezha_vlog::format::BODY_LEN_MAX;
 
 use super::auth_error::AuthError;
 use super::pending::PendingRange;
-use super::range::{Pair, RANGES_BYTES_MAX, RangeError, RangeMemory, RangeResult};
+use super::range::{Pair, RangeError, RangeMemory, RangeResult};
 use crate::index::{AppliedState, IndexError};
 use crate::{PinnedView, StoreError, SuperVersion};
 
-/// Result of a command. Only the member that has proposed it has the results of its operations.
+/// Result of a command. It has the results of its operations only if apply was asked for them.
 pub struct CommandResult {
     /// Revision of the store after the command.
     pub revision: u64,
@@ -20,6 +21,8 @@ pub struct CommandResult {
     pub log_index: u64,
     /// Result of a transaction.
     pub txn: TxnResult,
+    /// The lease that the command has granted.
+    pub lease: Option<LeaseGrant>,
     /// Keeps the files with the values of the returned pairs.
     pub super_version: Option<Arc<SuperVersion>>,
     /// The state before the command, as long as a range is pending.
@@ -27,14 +30,17 @@ pub struct CommandResult {
 }
 
 impl CommandResult {
-    /// Reads the pending ranges, within [`RANGES_BYTES_MAX`] for all of them, and releases the view.
+    /// Reads the pending ranges, within `memory` for all of them, and releases the view.
     ///
     /// Blocking: reads the index, until `is_canceled` returns true.
-    pub fn read_pending(&mut self, is_canceled: &dyn Fn() -> bool) -> Result<(), RangeError> {
+    pub fn read_pending(
+        &mut self,
+        mut memory: RangeMemory,
+        is_canceled: &dyn Fn() -> bool,
+    ) -> Result<(), RangeError> {
         let Some(view) = self.view.take() else {
             return Ok(());
         };
-        let mut memory = RangeMemory::new(RANGES_BYTES_MAX);
         for read in self.txn.range_reads() {
             if let RangeRead::Pending(range) = read {
                 *read = RangeRead::Done(view.read(range, &mut memory, is_canceled)?);
@@ -54,7 +60,7 @@ impl fmt::Debug for CommandResult {
 }
 
 /// Result of a transaction.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct TxnResult {
     /// Whether all comparisons hold.
     pub succeeded: bool,
@@ -91,7 +97,7 @@ impl TxnResult {
 }
 
 /// Result of an operation of a transaction, with the revision after it.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 #[allow(missing_docs, reason = "each variant describes its fields")]
 pub enum OperationResult {
     /// `previous`: if it was requested and the key existed.
@@ -113,7 +119,7 @@ pub enum OperationResult {
 }
 
 /// Keys of a range in a transaction that writes.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub enum RangeRead {
     /// The keys were read.
     Done(RangeResult),

@@ -30,6 +30,7 @@ async fn call<A: Message + Default + 'static>(
 fn is_local(path: &str) -> bool {
     let services = [
         "Maintenance",
+        "OutcomeService",
         "PipelineService",
         "etcdserverpb.Cluster/MemberList",
     ];

@@ -45,6 +45,7 @@ impl Pipe {
     async fn send(&mut self, operation: Operation) -> u64 {
         self.last_id += 1;
         let request = PipelineRequest {
+            write_id: None,
             id: self.last_id,
             timeout_ms: 10_000,
             operation: Some(operation),
@@ -190,6 +191,7 @@ async fn refusals_concern_one_operation(pipe: &mut Pipe) {
     let id = pipe.last_id + 1;
     pipe.last_id = id;
     let request = PipelineRequest {
+        write_id: None,
         id,
         timeout_ms: 0,
         operation: None,
@@ -210,6 +212,7 @@ async fn many_at_once_are_each_answered(pipe: &mut Pipe, node: usize) {
     let sending = tokio::spawn(async move {
         for n in 0..KEYS {
             let request = PipelineRequest {
+                write_id: None,
                 id: first + n,
                 timeout_ms: 0,
                 operation: Some(put(format!("many/{node}/{n}"), n.to_string(), None)),

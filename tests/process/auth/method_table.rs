@@ -39,6 +39,7 @@ const NOT_LEADER: &str = r#"{"leader":{"key":"<a/absent>","rev":1}}"#;
 #[rustfmt::skip]
 const REJECTED: &[Case] = &[
     ("KV/Compact", ROOT, r#"{"revision":1000000000}"#),
+    ("OutcomeService/Resolve", USERS, "{}"),
     ("ImportService/Import", ROOT, r#"{"id":1,"step":"IMPORT_STEP_COPY"}"#),
     ("Election/Proclaim", READ_WRITE, NOT_LEADER),
     ("ClusterService/MemberAdd", ROOT, ABSENT),
@@ -69,6 +70,7 @@ const VALID: &[Case] = &[
     ("PipelineService/Pipeline", WRITE, r#"{"put":{"key":"<a/key>"}}"#),
     ("PipelineService/Pipeline", READ, r#"{"get":{"key":"<a/key>"}}"#),
     ("PipelineService/Pipeline", WRITE, r#"{"delete":{"key":"<a/key>"}}"#),
+    ("OutcomeService/Prepare", USERS, "{}"),
     ("KV/Put", WRITE, KEY),
     ("KV/Put", READ_WRITE, r#"{"key":"<a/key>","prev_kv":true}"#),
     ("KV/Range", READ, KEY),

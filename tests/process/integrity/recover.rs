@@ -11,7 +11,7 @@ use nezha_jepsen::cluster::{Cluster, Conn, SERVING_PATIENCE, block_on, eventuall
 
 use crate::integrity::older_copy::copy;
 
-fn recover(dir: &std::path::Path) -> (i32, String) {
+pub fn recover(dir: &std::path::Path) -> (i32, String) {
     let (code, out, err) = run(
         &kvd(),
         &["recover", dir.to_str().unwrap()],

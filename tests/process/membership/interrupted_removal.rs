@@ -1,6 +1,5 @@
-//! Goal: a removal whose leader fails between its two log entries still removes the member.
-//! Method: a slow disk delays the commit of the joint configuration, and the test kills the leader in this
-//! time.
+//! Goal: a removal whose leader fails before the commit still removes the member.
+//! Method: a slow disk delays the commit, and the test kills the leader in this time.
 
 use std::time::Duration;
 
@@ -9,19 +8,19 @@ use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on, eventually};
 
 use crate::harness::membership::{describe, wait_members};
 
-/// Leaves a joint configuration that removes the last of three members.
+/// Leaves an uncommitted entry that removes the last of three members.
 async fn interrupt_removal(cluster: &mut Cluster) {
     cluster.transfer_leader(1, 0).await;
     cluster.wait_caught_up().await;
-    let before = cluster.status(2).await.last_log_index;
-    // The joint configuration cannot be committed without the second member.
+    let before = cluster.status(1).await.last_log_index;
+    // The removal cannot be committed without the second member.
     let (pid, trace) = (cluster.nodes[1].process().pid(), cluster.root().join("trace"));
     let slow_disk = Tracer::attach(pid, trace, &["fdatasync:delay_enter=60000000"]).unwrap();
     let leader = cluster.nodes[0].conn().patience(Duration::from_secs(3));
     // Retry, because the leader refuses the removal if a member responds too slowly.
     eventually("an uncommitted removal", SERVING_PATIENCE / 2, || async {
         let status = leader.remove_member(&cluster.nodes[2].name).await.unwrap_err();
-        let is_appended = cluster.status(2).await.last_log_index > before;
+        let is_appended = cluster.status(1).await.last_log_index > before;
         is_appended.then_some(()).ok_or(status.to_string())
     })
     .await;

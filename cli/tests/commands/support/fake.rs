@@ -30,9 +30,9 @@ pub struct FakeState {
     id: u64,
     pub members: Vec<Member>,
     pub status: StatusResponse,
-    /// Error of every call except Status and MemberList.
+    /// Error of every call except Status, MemberList and Prepare. The fake has no write ids.
     pub failure: Option<Status>,
-    /// Responds only to Status and MemberList.
+    /// Responds only to Status, MemberList and Prepare.
     pub hang: bool,
     /// Responses of GcStatus, in order; the last one is repeated.
     pub gc: VecDeque<GcStatusResponse>,
@@ -125,7 +125,7 @@ async fn serve(
 ) -> Result<http::Response<Body>, Infallible> {
     let method = call.uri().path().rsplit('/').next().unwrap().to_owned();
     state.lock().calls.push(method.clone());
-    let is_scripted = !["Status", "MemberList"].contains(&method.as_str());
+    let is_scripted = !["Status", "MemberList", "Prepare"].contains(&method.as_str());
     let (header, hang, failure) = {
         let state = state.lock();
         (state.header(), state.hang, state.failure.clone())

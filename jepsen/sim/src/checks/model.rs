@@ -305,9 +305,15 @@ mod tests {
             model.rows().get(&b"k"[..]).map(KeyState::describe)
         };
         let put = |value: &'static [u8], precondition| {
-            command::put(Default::default(), "k".into(), value.into(), 0, precondition)
+            command::put(
+                command::Author::default(),
+                "k".into(),
+                value.into(),
+                0,
+                precondition,
+            )
         };
-        let delete = |precondition| command::delete(Default::default(), &"k".into(), precondition);
+        let delete = |precondition| command::delete(command::Author::default(), &"k".into(), precondition);
         assert_eq!(write(1, put(b"a", Some(1))), None);
         let created = write(1, put(b"b", Some(0))).unwrap();
         assert!(

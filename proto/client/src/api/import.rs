@@ -50,7 +50,7 @@ impl Client {
         &self,
         request: etcd::SnapshotRequest,
     ) -> Result<Streaming<SnapshotResponse>, ClientError> {
-        let opening = self.call_raw(CallKind::Read, 0, |connection, _| async move {
+        let opening = self.open_stream(CallKind::Read, |connection| async move {
             let service = MaintenanceClient::new(connection.channel.clone());
             service
                 .max_decoding_message_size(usize::MAX)
@@ -64,7 +64,7 @@ impl Client {
         &self,
         request: etcd::WatchRequest,
     ) -> Result<Streaming<WatchResponse>, ClientError> {
-        let opening = self.call_raw(CallKind::Read, 0, |connection, _| {
+        let opening = self.open_stream(CallKind::Read, |connection| {
             // The stream stays open after its only message.
             let requests = stream::iter([request.clone()]).chain(stream::pending());
             let service = WatchClient::new(connection.channel.clone());

@@ -101,12 +101,7 @@ impl Client {
             precondition: condition.to_proto(),
             lease,
         };
-        let (header, response) = self
-            .call(CallKind::Write, request.value.len(), |connection, timeout| {
-                let request = request.clone();
-                async move { connection.send(request, timeout).await }
-            })
-            .await?;
+        let (header, response) = self.call(CallKind::Write, request.value.len(), request).await?;
         Ok(PutResult {
             header,
             succeeded: response.succeeded,
@@ -127,12 +122,7 @@ impl Client {
             key: key.into(),
             precondition: condition.to_proto(),
         };
-        let (header, response) = self
-            .call(CallKind::Write, 0, |connection, timeout| {
-                let request = request.clone();
-                async move { connection.send(request, timeout).await }
-            })
-            .await?;
+        let (header, response) = self.call(CallKind::Write, 0, request).await?;
         Ok(DeleteResult {
             header,
             succeeded: response.succeeded,
@@ -213,12 +203,7 @@ impl Client {
             keys_only,
             revision,
         };
-        let (header, response) = self
-            .call(read_kind(consistency), 0, |connection, timeout| {
-                let request = request.clone();
-                async move { connection.send(request, timeout).await }
-            })
-            .await?;
+        let (header, response) = self.call(read_kind(consistency), 0, request).await?;
         let found = response.found.then(|| VersionedValue {
             value: response.value,
             metadata: response.metadata.unwrap_or_default(),

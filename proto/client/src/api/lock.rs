@@ -57,7 +57,8 @@ impl Session {
     /// `kvctl lock` and etcd's clients use the same locks. The prefix `NAME/` must have no other keys.
     ///
     /// Calls on the same session do not exclude each other. After an error or a canceled call, the session
-    /// may stay in the queue of the lock: call [`Session::unlock`], or close the session.
+    /// may stay in the queue of the lock: call [`Session::unlock`], or close the session. After
+    /// [`ClientError::OutcomeUnknown`], it may join the queue later, so only closing it is safe.
     pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<Lock<'_>, ClientError> {
         let prefix = [name.as_ref(), b"/"].concat();
         let key = self.lock_key(name.as_ref());
@@ -92,12 +93,23 @@ impl Session {
         [name, format!("/{:x}", self.lease()).as_bytes()].concat().into()
     }
 
+    /// Creates `key` unless it exists, and returns its `create_revision`. Sends at most one copy that can
+    /// commit: a second one could arrive after the release, and take the lock again.
+    async fn enqueue(&self, key: &Bytes) -> Result<i64, ClientError> {
+        if let Some(own) = self.read(key).await?.kvs.pop() {
+            return Ok(own.create_revision);
+        }
+        let if_missing = match self.put(key.clone(), "").await {
+            Ok(()) => ClientError::LockLost,
+            Err(unknown @ ClientError::OutcomeUnknown { .. }) => unknown,
+            Err(error) => return Err(error),
+        };
+        Ok(self.read(key).await?.kvs.pop().ok_or(if_missing)?.create_revision)
+    }
+
     /// Writes `key`, and waits until it is the oldest one with `prefix`. Returns its `create_revision`.
     async fn wait_for_older_keys(&self, prefix: &[u8], key: &Bytes) -> Result<i64, ClientError> {
-        // A repeated put keeps the create_revision.
-        self.put(key.clone(), "").await?;
-        let own = self.read(key).await?.kvs.pop();
-        let revision = own.ok_or(ClientError::LockLost)?.create_revision;
+        let revision = self.enqueue(key).await?;
         let (key, range_end) = prefix_range(prefix);
         let own_and_previous = RangeRequest {
             key,

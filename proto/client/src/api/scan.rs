@@ -189,7 +189,7 @@ impl Scan {
         // No grpc-timeout: the timeout is for each chunk.
         let (endpoint, (connection, responses)) = self
             .client
-            .call_raw(read_kind(consistency), 0, |connection, _| {
+            .open_stream(read_kind(consistency), |connection| {
                 let request = request.clone();
                 async move {
                     let service = KvServiceClient::new(connection.channel.clone());

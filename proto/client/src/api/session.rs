@@ -75,13 +75,14 @@ impl Session {
         self.lease
     }
 
-    /// Writes a key that the server deletes when the session ends. After an unknown outcome, the session
-    /// repeats the write, so it may take effect twice.
+    /// Writes a key that the server deletes when the session ends. Waits for the end of an outage.
+    ///
+    /// Errors: as [`Client::put`].
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<(), ClientError> {
         let (key, value) = (key.into(), value.into());
         let put =
             |client| Client::put_with_lease(client, key.clone(), value.clone(), Condition::None, self.lease);
-        self.retrier.run(put).await.map(drop)
+        self.retrier.run_once(put).await.map(drop)
     }
 
     /// Waits until the server rejects a renewal, and returns the cause. Does not return during an outage,
@@ -148,7 +149,7 @@ async fn keep_alive(
     }
 }
 
-/// Repeats idempotent requests.
+/// Repeats requests during an outage.
 #[derive(Clone)]
 pub(super) struct Retrier {
     pub(super) client: Client,
@@ -156,20 +157,44 @@ pub(super) struct Retrier {
 }
 
 impl Retrier {
-    /// Repeats a request until it succeeds, the server rejects it, or the deadline of the client has passed.
+    /// Like [`Retrier::run_once`], but also repeats after an unknown outcome. A late copy of the request must
+    /// be harmless.
     pub(super) async fn run<'a, T, F>(&'a self, request: impl Fn(&'a Client) -> F) -> Result<T, ClientError>
     where
         F: Future<Output = Result<T, ClientError>>,
     {
-        let deadline = self.client.inner.options.deadline;
+        loop {
+            match self.run_once(&request).await {
+                Err(ClientError::OutcomeUnknown { .. }) if self.has_time() => {
+                    tokio::time::sleep(RETRY_DELAY).await
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Repeats a request as long as it has had no effect, until the deadline of the client.
+    pub(super) async fn run_once<'a, T, F>(
+        &'a self,
+        request: impl Fn(&'a Client) -> F,
+    ) -> Result<T, ClientError>
+    where
+        F: Future<Output = Result<T, ClientError>>,
+    {
         loop {
             match request(&self.client).await {
-                result if deadline.is_some_and(|at| at <= Instant::now() + RETRY_DELAY) => return result,
-                Err(error @ ClientError::Unavailable { .. }) => (self.on_outage)(&error),
-                Err(ClientError::OutcomeUnknown { .. }) => {}
+                Err(error @ ClientError::Unavailable { .. }) if self.has_time() => (self.on_outage)(&error),
                 result => return result,
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
+    }
+
+    fn has_time(&self) -> bool {
+        self.client
+            .inner
+            .options
+            .deadline
+            .is_none_or(|at| at > Instant::now() + RETRY_DELAY)
     }
 }

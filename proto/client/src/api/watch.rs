@@ -214,7 +214,7 @@ impl Watch {
 impl WatchStream {
     async fn open(client: &Client, request: &WatchCreateRequest) -> Result<WatchStream, ClientError> {
         let (endpoint, (requests, created, responses)) = client
-            .call_raw(CallKind::Watch, 0, |connection, _| {
+            .open_stream(CallKind::Watch, |connection| {
                 create(connection.channel.clone(), request.clone())
             })
             .await?;

@@ -207,10 +207,11 @@ async fn write_is_not_retried_shortly_before_the_deadline() {
     assert!(*shortest >= Duration::from_millis(50), "{shortest:?}");
 }
 
-/// The server reads the whole request and closes the connection without a response.
+/// A proxy receives the whole request and closes the connection. The server has no write ids.
 #[tokio::test]
 async fn connection_lost_after_sending_is_outcome_unknown() {
     const VALUE_BYTES: usize = 10_000;
+    let server = Server::with_put(respond(|_, _| Err(errors::stopping("n1").into()))).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = listener.local_addr().unwrap().to_string();
     let requests = Arc::new(AtomicU32::new(0));
@@ -218,14 +219,22 @@ async fn connection_lost_after_sending_is_outcome_unknown() {
     tokio::spawn(async move {
         loop {
             let (mut socket, _) = listener.accept().await.unwrap();
-            let empty_settings = [0, 0, 0, 4, 0, 0, 0, 0, 0];
-            socket.write_all(&empty_settings).await.unwrap();
+            let mut upstream = tokio::net::TcpStream::connect(&server.endpoint).await.unwrap();
+            let mut response = [0; 4096];
             let mut received = 0;
             let mut buffer = [0; 4096];
             while received < VALUE_BYTES {
-                match socket.read(&mut buffer).await {
-                    Ok(0) | Err(_) => break,
-                    Ok(count) => received += count,
+                tokio::select! {
+                    Ok(count @ 1..) = socket.read(&mut buffer) => {
+                        received += count;
+                        if received < VALUE_BYTES {
+                            upstream.write_all(&buffer[..count]).await.unwrap();
+                        }
+                    }
+                    Ok(count @ 1..) = upstream.read(&mut response) => {
+                        socket.write_all(&response[..count]).await.unwrap();
+                    }
+                    else => break,
                 }
             }
             if received >= VALUE_BYTES {

@@ -87,9 +87,13 @@ impl Planted {
         for index in 101..140u64 {
             let key = format!("b-{:02}", index % 15);
             let command = match index % 7 {
-                _ if index == 101 => {
-                    nezha_store::command::put(Default::default(), key.into(), Bytes::new(), 0, Some(0))
-                }
+                _ if index == 101 => nezha_store::command::put(
+                    nezha_store::command::Author::default(),
+                    key.into(),
+                    Bytes::new(),
+                    0,
+                    Some(0),
+                ),
                 0 => Command::delete(key.as_bytes()),
                 _ => Command::put(key.as_bytes(), &vec![index as u8; 9 * (index as usize % 40)]),
             };
@@ -211,7 +215,7 @@ fn an_intact_directory_passes_and_is_not_changed() {
         let mut out = Vec::new();
         dump(planted.path(), format, &mut out).unwrap();
         let text = String::from_utf8(out).unwrap();
-        assert!(text.contains("login_revision: 0 }, Txn("), "{text}");
+        assert!(text.contains("login_revision: 0, tag: None }, Txn("), "{text}");
         // 39 records in the log, those of the snapshot that are not inline, and the index entries.
         assert!(text.lines().count() > 39 + 18 + 20);
         if format == DumpFormat::JsonLines {

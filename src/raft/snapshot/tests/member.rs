@@ -265,6 +265,20 @@ impl PeerService for SnapshotOnlyService {
         unimplemented()
     }
 
+    async fn probe_leader(
+        &self,
+        _: Request<peer::Vote>,
+    ) -> Result<Response<peer::ProbeLeaderResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
+    async fn fence(
+        &self,
+        _: Request<nezha_api::v1::WriteId>,
+    ) -> Result<Response<peer::FenceResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn transfer_leader(
         &self,
         _: Request<peer::TransferLeaderRequest>,

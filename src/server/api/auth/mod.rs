@@ -124,7 +124,7 @@ impl AuthHandler {
     }
 
     async fn propose(&self, change: Change, call: CallContext) -> Result<Option<ResponseHeader>, CallError> {
-        let command = command::request_of(call.caller, Request::Auth(AuthChange { change: Some(change) }));
+        let command = command::request_of(call.author(), Request::Auth(AuthChange { change: Some(change) }));
         let result = self.proposer.write(command, call).await?;
         Ok(Some(self.responder.etcd_header(result.revision)))
     }

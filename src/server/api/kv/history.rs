@@ -96,7 +96,7 @@ impl KvHandler {
         request: CompactionRequest,
         call: CallContext,
     ) -> Result<CompactionResponse, CallError> {
-        let command = command::request_of(call.caller, Request::Compact(request.revision));
+        let command = command::request_of(call.author(), Request::Compact(request.revision));
         let result = self.proposer.write(command, call).await?;
         tracing::info!(revision = request.revision, "history compacted on request");
         Ok(CompactionResponse {

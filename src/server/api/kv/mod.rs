@@ -4,6 +4,7 @@ mod children;
 mod history;
 mod import;
 mod index_lookups;
+mod outcome;
 mod read;
 mod scan;
 pub mod validate;

@@ -38,7 +38,7 @@ impl KvHandler {
         validate::value(&put.value, self.value_bytes_max)?;
         let precondition = validate::precondition(put.precondition.as_ref())?;
         Ok(command::put(
-            call.caller,
+            call.author(),
             put.key,
             put.value,
             put.lease,
@@ -50,7 +50,7 @@ impl KvHandler {
     pub fn delete_command(&self, delete: DeleteRequest, call: &CallContext) -> Result<Command, CallError> {
         validate::key(&delete.key)?;
         let precondition = validate::precondition(delete.precondition.as_ref())?;
-        Ok(command::delete(call.caller, &delete.key, precondition))
+        Ok(command::delete(call.author(), &delete.key, precondition))
     }
 
     /// Writes one key.

@@ -198,7 +198,7 @@ impl LeaseHandler {
             } else {
                 rand::random_range(1..=i64::MAX)
             };
-            let grant = command::request_of(call.caller, LogRequest::LeaseGrant(LeaseGrant { id, ttl }));
+            let grant = command::request_of(call.author(), LogRequest::LeaseGrant(LeaseGrant { id, ttl }));
             call.account.accountant().refresh();
             let lessor = self.lessor.clone();
             let user = self
@@ -236,7 +236,7 @@ impl LeaseHandler {
         }
         let id = request.id;
         let revoke = command::request_of(
-            call.caller,
+            call.author(),
             LogRequest::LeaseRevoke(LeaseRevoke { id, grant_index: 0 }),
         );
         let lessor = self.lessor.clone();

@@ -121,6 +121,7 @@ impl MaintenanceHandler {
         vec![
             HealthCheck::new("serializable_read", Affects::Reads, replay.to_owned()),
             HealthCheck::new("data_corruption", Affects::Reads, corruption.to_owned()),
+            HealthCheck::new("disk", Affects::Reads, self.disk_hang()),
             HealthCheck::new("write", Affects::Writes, write_error),
         ]
     }
@@ -346,6 +347,7 @@ impl MaintenanceHandler {
             index_reads: cache.reads,
             index_misses: cache.misses,
             disk_full: self.store.log().disk_full().unwrap_or_default(),
+            disk_hang: self.disk_hang(),
             unreachable_members: unreachable.collect(),
             unreachable_names,
             disk_low: self.disk_low(),

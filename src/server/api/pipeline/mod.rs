@@ -18,10 +18,10 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use nezha_api::chunks::encode_stream;
-use nezha_api::errors::{self, CallError};
+use nezha_api::errors::{self, CallError, Reason};
 use nezha_api::v1::pipeline_request::Operation;
 use nezha_api::v1::pipeline_response::Result as Outcome;
-use nezha_api::v1::{PipelineRequest, ResponseHeader};
+use nezha_api::v1::{PipelineRequest, ResponseHeader, WriteId};
 use nezha_store::txn::CommandResult;
 use nezha_vlog::Command;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -132,6 +132,7 @@ impl Reader {
         let timeout = Duration::from_millis(request.timeout_ms.into());
         let mut call = self.call.operation(timeout, self.permits.take());
         call.account.add(Count::Operations, 1);
+        call.write_id = request.write_id.map(|id| WriteId { member: 0, ..id });
         let (path, authorization) = match &request.operation {
             Some(Operation::Put(put)) => self.try_admit(PUT.with(put), &mut call),
             Some(Operation::Delete(delete)) => self.try_admit(DELETE.with(delete), &mut call),
@@ -150,12 +151,12 @@ impl Reader {
         match request.operation {
             Some(Operation::Put(put)) if is_local => {
                 let outcome = |result: &_| Outcome::Put(put_response(None, result));
-                self.propose(kv.put_command(put, &call), outcome, call, slot)
+                self.propose(|call| kv.put_command(put, call), outcome, call, slot)
                     .await;
             }
             Some(Operation::Delete(delete)) if is_local => {
                 let outcome = |result: &_| Outcome::Delete(delete_response(None, result));
-                self.propose(kv.delete_command(delete, &call), outcome, call, slot)
+                self.propose(|call| kv.delete_command(delete, call), outcome, call, slot)
                     .await;
             }
             Some(Operation::Get(request)) if is_local => match validate::get(&request) {
@@ -186,21 +187,52 @@ impl Reader {
     /// Proposes a put or a delete. Starts a task only if the write must wait for space.
     async fn propose(
         &self,
-        command: Result<Command, CallError>,
+        command: impl FnOnce(&CallContext) -> Result<Command, CallError>,
         outcome: fn(&CommandResult) -> Outcome,
-        call: CallContext,
+        mut call: CallContext,
         slot: OperationSlot,
     ) {
         let (proposer, responses) = (self.kv.proposer.clone(), self.responses.clone());
-        let command = match command {
+        // A client with ids resolves an unknown outcome itself.
+        let own_write = call.write_id.is_none().then(|| {
+            let write = self
+                .gate
+                .outcomes
+                .start(&mut call, &self.kv.responder.leader_info())?;
+            Some(Box::new((
+                write,
+                self.gate.clone(),
+                self.kv.responder.clone(),
+                call.clone(),
+            )))
+        });
+        let command = match command(&call) {
             Ok(command) => command,
             Err(error) => return responses.send(QueuedResponse::new(slot, Err(error))),
         };
         let has_space = proposer.has_space(&command);
         let proposing = proposer.propose(command, call, move |result| {
             let result = result.and_then(|result| result.map_err(refusal_error));
-            let reply = result.map(|result| Admitted((result.revision, outcome(&result)), None));
-            responses.send(QueuedResponse::new(slot, reply));
+            let respond = move |result: Result<CommandResult, CallError>| {
+                QueuedResponse::new(
+                    slot,
+                    result.map(|result| Admitted((result.revision, outcome(&result)), None)),
+                )
+            };
+            let is_unknown = result
+                .as_ref()
+                .is_err_and(|error| error.reason == Some(Reason::OutcomeUnknown));
+            let Some((write, gate, responder, call)) =
+                own_write.flatten().filter(|_| is_unknown).map(|own| *own)
+            else {
+                return responses.send(respond(result));
+            };
+            responses.spawn(&call.account.clone(), async move {
+                let result = gate.outcomes.result(write, &call).await;
+                respond(
+                    result.and_then(|result| Ok(result.ok_or_else(|| responder.not_leader())?.to_result())),
+                )
+            });
         });
         if has_space {
             proposing.await;

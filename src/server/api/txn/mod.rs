@@ -3,6 +3,7 @@
 //!
 //! This module validates requests, limits their memory and creates responses. `store/txn/` evaluates them.
 
+mod lost_response;
 mod read;
 mod response;
 mod streamed;
@@ -320,7 +321,7 @@ impl TxnHandler {
         prepared: PreparedTxn,
         call: &CallContext,
     ) -> Result<ApplyResult, CallError> {
-        let command = command::txn(call.caller, prepared.txn, &prepared.values);
+        let command = command::txn(call.author(), prepared.txn, &prepared.values);
         // Two copies of large values would exceed the budget.
         drop(prepared.values);
         if command.size() > BODY_LEN_MAX {

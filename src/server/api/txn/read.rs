@@ -226,19 +226,34 @@ impl TxnHandler {
         Ok((result.map_err(|failure| self.call_error(failure))?, permit))
     }
 
-    /// Runs a transaction that only reads. Its permit grows with the keys. If it cannot grow, the read
-    /// releases it, waits for a larger one, and starts again.
+    /// Runs a transaction that only reads. Its permit grows with the keys.
     pub(super) async fn read_counted(
         &self,
         request: TxnRequest,
         call: &CallContext,
     ) -> Result<(Result<CommandResult, Failure>, Permit), CallError> {
-        let mut bytes = FIRST_BYTES;
+        let counts = self.counts.clone();
+        self.count_keys(call, move |files, grow, is_canceled| {
+            read(&request, files, &counts, grow, is_canceled)
+        })
+        .await
+    }
+
+    /// Runs `read` on a blocking thread, with a permit for its keys that it can grow. If the permit cannot
+    /// grow, releases it, waits for a larger one, and starts again.
+    pub(super) async fn count_keys<T: Send + 'static>(
+        &self,
+        call: &CallContext,
+        read: impl Fn(&Arc<SuperVersion>, &dyn Fn(u64) -> u64, &dyn Fn() -> bool) -> Result<T, Failure>
+        + Send
+        + Sync
+        + 'static,
+    ) -> Result<(Result<T, Failure>, Permit), CallError> {
+        let (mut bytes, read) = (FIRST_BYTES, Arc::new(read));
         loop {
             // etcd's Go client does not repeat a call after OVERLOADED.
             let permit = call.reserve_until_deadline(Purpose::Keys, bytes).await?;
-            let (request, super_version, counts) =
-                (request.clone(), self.store.super_version(), self.counts.clone());
+            let (read, super_version) = (read.clone(), self.store.super_version());
             let read = self.readers.run_cancelable(call, move |is_canceled| {
                 let grow = |needed: u64| {
                     if needed > permit.bytes() {
@@ -246,10 +261,7 @@ impl TxnHandler {
                     }
                     permit.bytes()
                 };
-                (
-                    read(&request, &super_version, &counts, &grow, is_canceled),
-                    permit,
-                )
+                (read(&super_version, &grow, is_canceled), permit)
             });
             match read.await? {
                 (Err(Failure::Range(RangeError::TooLarge(max))), _) if max < RANGES_BYTES_MAX => {

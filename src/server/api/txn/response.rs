@@ -7,7 +7,9 @@ use nezha_api::etcd::response_op::Response as OperationResponse;
 use nezha_api::etcd::{
     DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, ResponseHeader, ResponseOp, TxnResponse,
 };
-use nezha_store::txn::{CommandResult, OperationResult, Pair, RangeRead, TxnResult, pair_bytes};
+use nezha_store::txn::{
+    CommandResult, OperationResult, Pair, RANGES_BYTES_MAX, RangeMemory, RangeRead, TxnResult, pair_bytes,
+};
 use nezha_store::{Cursor, SuperVersion};
 
 use super::read::WHOLE_BYTES_MAX;
@@ -110,7 +112,9 @@ impl TxnHandler {
             return Ok(result);
         }
         let read = self.readers.run_cancelable(call, move |is_canceled| {
-            result.read_pending(is_canceled).map(|()| result)
+            result
+                .read_pending(RangeMemory::new(RANGES_BYTES_MAX), is_canceled)
+                .map(|()| result)
         });
         read.await?
             .map_err(|error| self.call_error(Failure::Range(error)))

@@ -125,6 +125,12 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
         HASH_KV => etcd_maintenance.hash_kv,
         MOVE_LEADER => etcd_maintenance.move_leader,
     }
+    all.add_unary(&methods::PREPARE, |services, request, call| async move {
+        services.kv.prepare(&services.gate.outcomes, request, call).await
+    });
+    all.add_unary(&methods::RESOLVE, |services, request, call| async move {
+        services.kv.resolve(&services.gate.outcomes, request, call).await
+    });
     all.add(&methods::GET, |services, call| {
         call.unary(|request, call| async move {
             let handler = |request, call| services.kv.get(request, call);

@@ -29,7 +29,12 @@ impl Hub {
     /// if the put is committed.
     pub(crate) fn publish_early(&self, command: &Command) {
         let store = &self.store;
-        if !command.request().is_empty() || store.log().last_log_id() != store.index().state().applied {
+        // A plain put has at most a header, which starts with its length.
+        let request = command.request();
+        let is_plain = request
+            .first()
+            .is_none_or(|len| request.len() == 1 + usize::from(*len));
+        if !is_plain || store.log().last_log_id() != store.index().state().applied {
             return;
         }
         let super_version = store.super_version();

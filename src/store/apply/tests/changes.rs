@@ -11,21 +11,21 @@ fn each_kind_of_write_lists_its_changes() {
             .node
             .command(Command::put(b"a", b"a long value, not inline"));
         machine.node.command(command::put(
-            Default::default(),
+            command::Author::default(),
             "a".into(),
             "2".into(),
             0,
             Some(2),
         ));
         machine.node.command(command::put(
-            Default::default(),
+            command::Author::default(),
             "a".into(),
             "not absent".into(),
             0,
             Some(0),
         ));
         machine.node.command(command::put(
-            Default::default(),
+            command::Author::default(),
             "a".into(),
             "no such lease".into(),
             8,
@@ -33,7 +33,7 @@ fn each_kind_of_write_lists_its_changes() {
         ));
         machine.node.command(Command::delete(b"absent"));
         machine.node.command(command::put(
-            Default::default(),
+            command::Author::default(),
             "leased".into(),
             "1".into(),
             7,
@@ -83,16 +83,16 @@ fn each_kind_of_write_lists_its_changes() {
 #[test]
 fn plain_writes_have_the_compact_form() {
     assert_eq!(
-        command::put(Default::default(), "k".into(), "v".into(), 0, None),
+        command::put(command::Author::default(), "k".into(), "v".into(), 0, None),
         Command::put(b"k", b"v")
     );
     assert_eq!(
-        command::delete(Default::default(), &"k".into(), None),
+        command::delete(command::Author::default(), &"k".into(), None),
         Command::delete(b"k")
     );
     // The etcd API accepts a delete of a longer key than a record may have.
     assert!(
-        !command::delete(Default::default(), &vec![0; 9000].into(), None)
+        !command::delete(command::Author::default(), &vec![0; 9000].into(), None)
             .request()
             .is_empty()
     );

@@ -32,13 +32,13 @@ fn filled(mut node: Fixture) -> Fixture {
         alarm: AlarmType::Nospace.into(),
     };
     let commands = [
-        command::request_of(Default::default(), Request::SetHistoryLimit(limit)),
+        command::request_of(command::Author::default(), Request::SetHistoryLimit(limit)),
         command::request_of(
-            Default::default(),
+            command::Author::default(),
             Request::LeaseGrant(LeaseGrant { id: -1, ttl: 60 }),
         ),
         command::put(
-            Default::default(),
+            command::Author::default(),
             "a".into(),
             "a value that is not inline".into(),
             -1,
@@ -46,7 +46,7 @@ fn filled(mut node: Fixture) -> Fixture {
         ),
         Command::put(b"b", b"old"),
         Command::put(b"b", b"new"),
-        command::request_of(Default::default(), Request::Alarm(alarm)),
+        command::request_of(command::Author::default(), Request::Alarm(alarm)),
     ];
     node.append(1, Payload::Membership("members".into()));
     for (index, command) in (2..).zip(commands) {

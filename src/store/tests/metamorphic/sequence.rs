@@ -164,9 +164,17 @@ fn log_id_at(term: u64, index: u64) -> LogId {
 fn encode(write: &Write) -> Command {
     let values = match write {
         Write::OneKey(key, Some(value), required) => {
-            return command::put(Default::default(), key.clone(), value.clone(), 0, *required);
+            return command::put(
+                command::Author::default(),
+                key.clone(),
+                value.clone(),
+                0,
+                *required,
+            );
         }
-        Write::OneKey(key, None, required) => return command::delete(Default::default(), key, *required),
+        Write::OneKey(key, None, required) => {
+            return command::delete(command::Author::default(), key, *required);
+        }
         Write::History(request) => return command::request(request.clone()),
         Write::Puts(values) => values,
     };
@@ -180,7 +188,7 @@ fn encode(write: &Write) -> Command {
         success: (0..values.len() as u32).map(put).collect(),
         ..Txn::default()
     };
-    command::txn(Default::default(), txn, values)
+    command::txn(command::Author::default(), txn, values)
 }
 
 fn key(rng: &mut StdRng) -> Bytes {

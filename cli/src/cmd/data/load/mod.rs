@@ -34,14 +34,11 @@ const EXAMPLES: &str = r#"Examples:
 
 Each line has key and value, and may have key_encoding, value_encoding and lease. Other fields are
 ignored. Overwrites existing keys; the last row of a key wins. Skips rows whose lease does not
-exist in this cluster. The load is not atomic. It repeats writes whose outcome is unknown, so a
-stalled member may apply a row again later. After an error or Ctrl-C, it prints how many rows are
-written, and the line from which to continue.
+exist in this cluster. The load is not atomic. It continues if the leader is lost, and writes each
+row once. After an error or Ctrl-C, it prints how many rows are written, how many have an unknown
+outcome, and the line from which to continue.
 JSON keys: written, bytes, skipped."#;
 
-/// A batch is repeated this often after an unknown outcome, each time after this pause.
-const RETRIES_MAX: u32 = 5;
-const RETRY_DELAY: Duration = Duration::from_millis(500);
 const CACHED_LEASES_MAX: usize = 100_000;
 
 /// Arguments of `kvctl load`.
@@ -194,7 +191,6 @@ impl Loader<'_> {
         mut pairs: &[KeyValue],
         mut origins: &'a [KeyRows],
     ) -> Result<(), (&'a KeyRows, ClientError)> {
-        let mut retries = 0;
         while let Some(first) = origins.first() {
             let live = pairs.iter().take_while(|pair| !self.is_expired(pair)).count();
             let result = match live {
@@ -209,14 +205,8 @@ impl Loader<'_> {
                     self.has_ended.borrow_mut().insert(pairs[0].lease, true);
                     continue;
                 }
-                Err(ClientError::OutcomeUnknown { .. }) if retries < RETRIES_MAX => {
-                    retries += 1;
-                    tokio::time::sleep(RETRY_DELAY).await;
-                    continue;
-                }
                 Err(error) => {
-                    // Otherwise an earlier attempt may have written the rows.
-                    if retries == 0 {
+                    if !matches!(error, ClientError::OutcomeUnknown { .. }) {
                         self.update(|counts| counts.unknown -= count_rows(origins));
                     }
                     return Err((first, error));

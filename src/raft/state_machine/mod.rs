@@ -1,6 +1,7 @@
 //! `RaftStateMachine`: applies keys and value locations to the index. It does not access value files.
 
-use std::collections::HashSet;
+pub mod recent_writes;
+
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,7 +25,9 @@ use super::types::errors::stop_unsupported;
 use super::types::{Entry, LogId, NodeId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::metrics::APPLY_SECONDS;
 use nezha_store::index::IndexError;
-use nezha_store::{ApplyContext, ApplyResult, FatalCause, Store};
+use nezha_store::{ApplyContext, ApplyResult, FatalCause, Store, command};
+use nezha_vlog::Payload;
+use recent_writes::RecentWrites;
 
 /// openraft with this state machine.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
@@ -77,12 +80,22 @@ pub struct StateMachine {
     is_started: Arc<AtomicBool>,
     stages: Arc<WriteStages>,
     reader: LogReader,
+    node_id: NodeId,
+    recent_writes: Arc<RecentWrites>,
 }
 
 impl StateMachine {
-    /// Creates the state machine of an open store, which applies the entries of `log`.
-    pub fn new(store: Arc<Store>, applier: Arc<dyn Applier>, policy: FlushPolicy, log: &LogStore) -> Self {
+    /// Creates the state machine of member `node_id`, which applies the entries of `log` to an open store.
+    pub fn new(
+        node_id: NodeId,
+        store: Arc<Store>,
+        applier: Arc<dyn Applier>,
+        policy: FlushPolicy,
+        log: &LogStore,
+    ) -> Self {
         Self {
+            node_id,
+            recent_writes: Arc::new(RecentWrites::new(&store.index().state())),
             store,
             applier,
             policy,
@@ -96,6 +109,11 @@ impl StateMachine {
     /// Flag that the caller must set when openraft has started.
     pub(super) fn is_started(&self) -> Arc<AtomicBool> {
         self.is_started.clone()
+    }
+
+    /// Returns the memory that apply fills.
+    pub(super) fn recent_writes(&self) -> Arc<RecentWrites> {
+        self.recent_writes.clone()
     }
 
     /// Waits until all submitted log changes are durable. The installed store relies on them.
@@ -114,13 +132,17 @@ impl StateMachine {
         rx.await.map_err(io::Error::other)?.map_err(to_io)
     }
 
-    /// Takes the first entries of `pending`, and reads them from the log if they are placeholders.
+    /// Takes the first entries of `pending`, and reads them from the log if there is a placeholder.
     async fn take_batch(&self, pending: &mut Vec<Entry>) -> io::Result<Vec<nezha_vlog::Entry>> {
-        let Some(first) = pending.first().filter(|first| first.payload == placeholder()) else {
+        let placeholder = placeholder();
+        if pending.iter().all(|entry| entry.payload != placeholder) {
             return Ok(pending.drain(..).map(entry_to_vlog).collect());
-        };
-        let range = first.log_id.index..first.log_id.index + pending.len() as u64;
-        let entries = self.reader.durable_entries(range).await?;
+        }
+        let first = pending[0].log_id.index;
+        let entries = self
+            .reader
+            .durable_entries(first..first + pending.len() as u64)
+            .await?;
         for (entry, expected) in entries.iter().zip(pending.drain(..entries.len())) {
             assert_eq!(
                 log_id_from_vlog(entry.log_id),
@@ -185,12 +207,28 @@ async fn apply_batch(
         );
     }
     stages.applying(entries.last().map_or(0, |entry| entry.log_id.index));
-    let has_responder = entries.iter().zip(&responders);
-    let responds: HashSet<u64> = has_responder
-        .filter(|(_, responder)| responder.is_some())
-        .map(|(entry, _)| entry.log_id.index)
-        .collect();
-    let results = apply_with_space(machine, entries, Arc::new(responds)).await?;
+    // A client may ask any member for an outcome, whereas a member asks only itself. A responder is no reason
+    // to forget a result: its call may fail afterwards, and would then repeat the write.
+    let kept = Vec::from_iter(entries.iter().map(|entry| {
+        let Payload::Command(command) = &entry.payload else {
+            return None;
+        };
+        let author = command::author_of(command.request());
+        let tag = author
+            .tag
+            .filter(|tag| [0, machine.node_id].contains(&tag.member))?;
+        Some((tag, author.caller.user_id))
+    }));
+    let responds = entries.iter().zip(&responders).zip(&kept);
+    let responds = responds.filter(|((_, responder), kept)| responder.is_some() || kept.is_some());
+    let responds = responds.map(|((entry, _), _)| entry.log_id.index).collect();
+    let results = apply_with_space(machine, entries, responds).await?;
+    for (kept, result) in kept.into_iter().zip(&results) {
+        if let (Some((tag, user_id)), Ok(result)) = (kept, result) {
+            machine.recent_writes.insert(tag, user_id, result);
+        }
+    }
+    machine.recent_writes.advance(&store.index().state());
     for (responder, result) in responders.into_iter().zip(results) {
         if let Some(responder) = responder {
             responder.send(result);
@@ -199,11 +237,12 @@ async fn apply_batch(
     Ok(())
 }
 
-/// Applies a batch. Waits for disk space first if the index might have to write files.
+/// Applies a batch. Waits for disk space first if the index might have to write files. `responds` has the
+/// ascending log indexes whose results this member needs.
 async fn apply_with_space(
     StateMachine { store, applier, .. }: &StateMachine,
     mut entries: Vec<nezha_vlog::Entry>,
-    responds: Arc<HashSet<u64>>,
+    responds: Arc<[u64]>,
 ) -> io::Result<Vec<ApplyResult>> {
     let mut wait = SpaceRetry::new(store, "apply");
     loop {
@@ -215,7 +254,7 @@ async fn apply_with_space(
                     let _timer = APPLY_SECONDS.start_timer();
                     let context = ApplyContext {
                         max_node_id: &max_node_id,
-                        responds: &|index| responds.contains(&index),
+                        responds: &|index| responds.binary_search(&index).is_ok(),
                         on_changes: None,
                     };
                     Ok(applier.apply(entries, context))
@@ -293,6 +332,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let at = meta.last_log_id;
         let install = move || store.install(&staged);
         retry_until_space(&self.store, "install snapshot", install).await?;
+        self.recent_writes.skip_to(&self.store.index().state());
         self.applier.publish_snapshot();
         let switch_ms = started.elapsed().as_secs_f64() * 1000.0;
         let store = self.store.clone();

@@ -1,0 +1,130 @@
+//! The ids with which the client can resolve the outcome of a write: see `outcome.proto`.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use nezha_api::v1::{OutcomeServiceMethods, PrepareRequest, PrepareResponse, WriteId};
+use nezha_api::{LARGE_REQUEST_BYTES, transfer_time};
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use super::ClientOptions;
+use super::connection::{Connection, Position};
+use super::rpc::UnaryRequest;
+
+/// Age of a position from which one write requests a new one, and from which all writes wait for this. A
+/// member can resolve an outcome only if it remembers all writes since the position.
+const POSITION_AGE: Duration = Duration::from_millis(500);
+const POSITION_AGE_MAX: Duration = Duration::from_secs(1);
+
+/// One copy of a write.
+#[derive(Clone, Copy)]
+pub(crate) struct SentWrite {
+    pub(crate) id: WriteId,
+    /// A log index that was committed before the write was sent.
+    pub(crate) after: u64,
+}
+
+impl SentWrite {
+    /// Returns when the member of `connection` does not respond, or no longer has the leader of this write.
+    pub(crate) async fn wait_in_doubt(&self, connection: &Connection, options: &ClientOptions, bytes: usize) {
+        // A probe waits behind the request.
+        let timeout = options.attempt_timeout / 2 + transfer_time(bytes);
+        loop {
+            tokio::time::sleep(POSITION_AGE).await;
+            match position(connection, timeout, options.deadline).await {
+                Ok(now) if (now.term, now.leader_id) == (self.id.term, self.id.leader_id) => {}
+                _ => return,
+            }
+        }
+    }
+}
+
+/// Creates the ids of one client.
+pub(crate) struct WriteIds {
+    client: u64,
+    sequence: AtomicU64,
+}
+
+impl WriteIds {
+    pub(crate) fn new() -> Self {
+        Self {
+            client: rand::random(),
+            sequence: AtomicU64::new(1),
+        }
+    }
+
+    /// Returns the id for a write of `bytes` bytes on `connection`; `None` if the cluster has no ids.
+    ///
+    /// Errors: those of `Prepare`, which ends like [`Connection::wait`].
+    pub(crate) async fn next(
+        &self,
+        connection: &Connection,
+        bytes: usize,
+        timeout: Duration,
+        deadline: Option<Instant>,
+    ) -> Result<Option<SentWrite>, Status> {
+        let position = position(connection, timeout, deadline).await?;
+        // The fence for a later write of this client must not refuse a long transfer.
+        let client = if bytes > LARGE_REQUEST_BYTES {
+            rand::random()
+        } else {
+            self.client
+        };
+        Ok(position.log_index.map(|after| SentWrite {
+            id: WriteId {
+                client,
+                sequence: self.sequence.fetch_add(1, Ordering::Relaxed),
+                term: position.term,
+                leader_id: position.leader_id,
+                member: 0,
+            },
+            after,
+        }))
+    }
+}
+
+/// Returns a recent position of the member.
+async fn position(
+    connection: &Connection,
+    timeout: Duration,
+    deadline: Option<Instant>,
+) -> Result<Position, Status> {
+    if let Some(position) = connection.position(POSITION_AGE) {
+        return Ok(position);
+    }
+    let renewed = connection
+        .wait(timeout, deadline, Box::pin(renew(connection)))
+        .await;
+    renewed.unwrap_or_else(|| Err(Status::deadline_exceeded("")))
+}
+
+/// Requests a position, unless another call does. It has no timeout, because large requests may delay it.
+async fn renew(connection: &Connection) -> Result<Position, Status> {
+    let _renewing = match (
+        connection.renewing.try_lock(),
+        connection.position(POSITION_AGE_MAX),
+    ) {
+        (Ok(renewing), _) => renewing,
+        (Err(_), Some(position)) => return Ok(position),
+        (Err(_), None) => connection.renewing.lock().await,
+    };
+    if let Some(position) = connection.position(POSITION_AGE) {
+        return Ok(position);
+    }
+    let request = UnaryRequest::new(OutcomeServiceMethods::PREPARE, PrepareRequest {});
+    let PrepareResponse { header, log_index } = match request.send(&connection.channel, None, None).await {
+        Ok(response) => response.into_inner().downcast(),
+        // A member of 0.2.0.
+        Err(status) if status.code() == Code::Unimplemented => PrepareResponse::default(),
+        Err(status) => return Err(status),
+    };
+    let header = header.unwrap_or_default();
+    let position = Position {
+        term: header.term,
+        leader_id: header.leader_id,
+        log_index,
+    };
+    connection.set_position(position);
+    Ok(position)
+}

@@ -1,0 +1,167 @@
+//! Proposes writes, and finds the outcome of a write that has no response. (I10)
+//!
+//! Only the leader in the id of a write may propose it. The write can therefore no longer commit if this
+//! member has applied an entry of a later leader, or if that leader has set a fence and this member has
+//! applied all that it had proposed before. The recent writes of this member then have the outcome.
+
+use std::time::Duration;
+
+use nezha_api::peer::FenceResponse;
+use nezha_api::v1::WriteId;
+use nezha_store::txn::Refusal;
+use nezha_store::{ApplyResult, command};
+use nezha_vlog::Command;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::ClientWriteError;
+use openraft::raft::ClientWriteResult;
+use tokio::sync::oneshot;
+
+use super::RaftHandle;
+use crate::state_machine::recent_writes::WriteOutcome;
+use crate::types::errors::{WriteError, leader_of};
+use crate::types::responder::CallbackResponder;
+use crate::types::{LeaderId, TypeConfig};
+
+/// First and longest pause after a leader has not set a fence. It doubles after each failure.
+const FENCE_PAUSE: Duration = Duration::from_millis(20);
+const FENCE_PAUSE_MAX: Duration = Duration::from_millis(320);
+
+impl RaftHandle {
+    /// Proposes a write. `id` is required if the command has a tag. `done` is called exactly once: when the
+    /// write is applied on this member, or has failed. It runs on a task of Raft, so it must not block.
+    ///
+    /// Returns when the proposal is in Raft's queue. Proposals of one caller keep their order. The caller
+    /// must limit the bytes in flight. A command above the feature level of the cluster is refused without a
+    /// log entry.
+    pub async fn propose(
+        &self,
+        command: Command,
+        id: Option<WriteId>,
+        done: impl FnOnce(Result<ApplyResult, WriteError>) + Send + 'static,
+    ) {
+        // A new leader may not have applied the feature level that the caller has seen.
+        if id.is_some() && self.write_position().is_none() {
+            return done(Err(WriteError::NotLeader { leader: None }));
+        }
+        let needed = command::needed_level(command.request());
+        if needed > self.recent_writes.feature_level() && needed > self.store.index().state().feature_level {
+            return done(Ok(Err(Refusal::FeatureLevel(needed))));
+        }
+        if self.clock.is_due(&self.store) {
+            // Boxed, so that the future of other writes stays small.
+            Box::pin(self.clock.propose(&self.raft, &self.store)).await;
+        }
+        let (mut write, mut _admitted) = (self.raft.write(command), None);
+        if let Some(id) = id {
+            _admitted = self.fences.admit(&id).await;
+            if _admitted.is_none() {
+                return done(Err(WriteError::Fenced));
+            }
+            write = write.with_leader(LeaderId {
+                term: id.term,
+                node_id: id.leader_id,
+            });
+        }
+        #[cfg(feature = "testing")]
+        let store = self.store.clone();
+        let responder = CallbackResponder::new(move |result| {
+            let result = write_result(result);
+            planted!("write-lost-on-transfer" => return done(crate::planted_bugs::hide_loss(&store, result)));
+            done(result);
+        });
+        // If Raft has stopped, it drops the responder, which then calls `done`.
+        let _ = write.responder(responder).await;
+    }
+
+    /// Proposes a write without an id, and waits until it is applied on this member.
+    pub async fn write(&self, command: Command) -> Result<ApplyResult, WriteError> {
+        let (tx, rx) = oneshot::channel();
+        self.propose(command, None, move |result| {
+            let _ = tx.send(result);
+        })
+        .await;
+        rx.await.unwrap_or_else(|_| Err(raft_stopped()))
+    }
+
+    /// Returns a committed log index for [`RaftHandle::resolve`]; `None` if the feature level of the cluster
+    /// has no ids yet.
+    pub fn write_position(&self) -> Option<u64> {
+        self.recent_writes.position()
+    }
+
+    /// Waits, without a timeout, for the outcome of a write that was sent after `after` was committed. The id
+    /// must come from a client or from this member.
+    pub async fn resolve(&self, id: WriteId, after: u64) -> WriteOutcome {
+        let found = self.recent_writes.find(&id, after);
+        if matches!(found, WriteOutcome::Applied { .. }) || planted!("resend-before-fence") {
+            return found;
+        }
+        let is_final = tokio::select! {
+            biased;
+            () = self.recent_writes.wait_later_leader(&id) => true,
+            is_fenced = self.fence(id) => is_fenced,
+        };
+        match self.recent_writes.find(&id, after) {
+            WriteOutcome::NoEffect if !is_final => {
+                WriteOutcome::Unknown("the leader may still propose the write")
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Waits until this member has applied an entry of a later leader than that of `id`.
+    pub async fn wait_later_leader(&self, id: &WriteId) {
+        self.recent_writes.wait_later_leader(id).await;
+    }
+
+    /// Asks the leader of a write for a fence until it responds, and applies its log up to the fence. Returns
+    /// whether the leader has set it.
+    async fn fence(&self, id: WriteId) -> bool {
+        let mut pause = FENCE_PAUSE;
+        loop {
+            let (membership, term) = {
+                let metrics = self.raft.metrics();
+                let metrics = metrics.borrow_watched();
+                (metrics.membership_config.clone(), metrics.current_term)
+            };
+            let response = match membership.membership().get_node(&id.leader_id) {
+                // A client must not cause calls between members with the id of a term that does not exist.
+                _ if id.term != term => None,
+                _ if id.leader_id == *self.raft.node_id() => self.fences.set(&self.raft, &id).await,
+                Some(leader) => self.network.fence(leader, id).await,
+                None => None,
+            };
+            if let Some(FenceResponse { log_index, is_fenced }) = response {
+                // The metrics follow the recent writes, whereas the store precedes them.
+                let wait = self.raft.wait(None);
+                return wait
+                    .applied_index_at_least(Some(log_index), "a fence")
+                    .await
+                    .is_ok()
+                    && is_fenced;
+            }
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(FENCE_PAUSE_MAX);
+        }
+    }
+}
+
+fn raft_stopped() -> WriteError {
+    WriteError::Unknown {
+        reason: "Raft stopped".into(),
+    }
+}
+
+/// Converts openraft's result of a proposal.
+fn write_result(result: Option<ClientWriteResult<TypeConfig>>) -> Result<ApplyResult, WriteError> {
+    match result {
+        Some(Ok(done)) => Ok(done.data),
+        Some(Err(ClientWriteError::ForwardToLeader(to))) => Err(WriteError::NotLeader {
+            leader: leader_of(&to),
+        }),
+        Some(Err(error)) => Err(WriteError::Unknown {
+            reason: error.to_string(),
+        }),
+        None => Err(raft_stopped()),
+    }
+}

@@ -1,0 +1,220 @@
+//! Replaces a leader whose process has ended, without waiting for the election timeout.
+//!
+//! When the append stream of a follower ends, the follower connects to the leader. If the port refuses, it
+//! asks the other voters to try the same. If a majority is refused, the follower transfers leadership to the
+//! best of them in the name of the old leader. This is safe even if the leader is alive, because no read
+//! depends on a lease.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use nezha_api::peer::{ProbeLeaderResponse, TransferLeaderRequest};
+use openraft::async_runtime::watch::WatchReceiver;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::client::NetworkFactory;
+use super::local_state::LocalState;
+use crate::state_machine::Raft;
+use crate::types::codec::{log_id_from_peer, log_id_to_peer, vote_to_peer};
+use crate::types::rank::rank;
+use crate::types::{NodeId, StoredMembership, Vote, is_quorum};
+
+/// Pause after the first attempt; doubles after each further one. A process that ends may close its
+/// connections before its port.
+const FIRST_PAUSE: Duration = Duration::from_millis(2);
+/// Wait for further voters after a majority has responded, so that all followers choose the same successor.
+const GRACE: Duration = Duration::from_millis(20);
+
+/// Detects the end of the leader's process. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct LeaderProbe {
+    pub(crate) raft: Raft,
+    pub(crate) network: NetworkFactory,
+    pub(crate) local: Arc<LocalState>,
+}
+
+impl LeaderProbe {
+    /// Runs until the runtime ends.
+    pub(crate) async fn run(self) {
+        let identity = self.network.identity();
+        let lease = Duration::from_millis(self.raft.config().election_timeout_max);
+        loop {
+            identity.append_stream_ended.notified().await;
+            let (leader, until) = (self.vote(), Instant::now() + lease);
+            let attempts = async {
+                let mut pause = FIRST_PAUSE;
+                while self.vote() == leader && !identity.has_append_stream() && !self.replace(leader).await {
+                    sleep(pause).await;
+                    pause *= 2;
+                }
+            };
+            // After the lease, a normal election follows.
+            let _ = timeout_at(until, attempts).await;
+        }
+    }
+
+    fn vote(&self) -> Vote {
+        self.raft.metrics().borrow_watched().vote
+    }
+
+    fn membership(&self) -> Arc<StoredMembership> {
+        self.raft.metrics().borrow_watched().membership_config.clone()
+    }
+
+    /// Checks whether this member follows the leader with this vote, and whether its port refuses.
+    pub(super) async fn probe(&self, leader: Vote) -> ProbeLeaderResponse {
+        let (id, membership) = (leader.leader_id.node_id, self.membership());
+        let is_followed = leader.committed && id != *self.raft.node_id() && self.vote() == leader;
+        let is_refused = match membership.membership().get_node(&id).filter(|_| is_followed) {
+            Some(node) => self.network.is_refused_by(id, node).await,
+            None => false,
+        };
+        // Raft may not have appended the last entries of the leader yet.
+        let (sender, last_log_id) = oneshot::channel();
+        let read = self.raft.external_request(|state| {
+            let _ = sender.send(state.log_ids.last().map(log_id_to_peer));
+        });
+        if !is_refused || read.await.is_err() {
+            return ProbeLeaderResponse::default();
+        }
+        ProbeLeaderResponse {
+            is_refused,
+            last_log_id: last_log_id.await.unwrap_or_default(),
+            member: Some(self.local.describe()),
+        }
+    }
+
+    /// Returns whether the leader refuses a majority, and a successor has received the request to take over.
+    async fn replace(&self, leader: Vote) -> bool {
+        let (me, membership) = (*self.raft.node_id(), self.membership());
+        if !membership.voter_ids().any(|id| id == me) {
+            return false;
+        }
+        let own = self.probe(leader).await;
+        if !own.is_refused {
+            return false;
+        }
+        let others = membership.nodes().filter(|(id, _)| {
+            ![me, leader.leader_id.node_id].contains(id) && membership.voter_ids().any(|voter| voter == **id)
+        });
+        let mut responses = FuturesUnordered::from_iter(
+            others
+                .map(|(id, node)| async move { (*id, self.network.probe_leader(*id, node, &leader).await) }),
+        );
+        let mut refused = BTreeMap::from([(me, own)]);
+        let mut until = None;
+        loop {
+            if is_quorum(&membership, |id| refused.contains_key(&id)) {
+                until.get_or_insert_with(|| Instant::now() + GRACE);
+            }
+            let next = match until {
+                Some(until) => timeout_at(until, responses.next()).await.unwrap_or_default(),
+                None => responses.next().await,
+            };
+            let Some((id, response)) = next else { break };
+            refused.extend(
+                response
+                    .filter(|response| response.is_refused)
+                    .map(|response| (id, response)),
+            );
+        }
+        let Some(to) = choose(&membership, &refused).or(planted!("depose-alone").then_some(me)) else {
+            return false;
+        };
+        tracing::warn!(
+            leader = leader.leader_id.node_id,
+            successor = to,
+            "leader refuses connections, replacing it"
+        );
+        let last_log_id = refused[&to].last_log_id;
+        if to == me {
+            let request =
+                openraft::raft::TransferLeaderRequest::new(leader, to, last_log_id.map(log_id_from_peer));
+            return matches!(self.raft.handle_transfer_leader(request).await, Ok(Ok(())));
+        }
+        let request = TransferLeaderRequest {
+            from_leader: Some(vote_to_peer(&leader)),
+            to,
+            last_log_id,
+        };
+        let node = membership
+            .membership()
+            .get_node(&to)
+            .expect("the successor is a voter");
+        self.network.request_transfer(node, request).await
+    }
+}
+
+/// Returns the best of the refused voters for which a majority of them would vote.
+fn choose(membership: &StoredMembership, refused: &BTreeMap<NodeId, ProbeLeaderResponse>) -> Option<NodeId> {
+    let last = |voter: &ProbeLeaderResponse| voter.last_log_id.map(log_id_from_peer);
+    let can_win = |candidate: &&ProbeLeaderResponse| {
+        is_quorum(membership, |id| {
+            refused
+                .get(&id)
+                .is_some_and(|voter| last(voter) <= last(candidate))
+        })
+    };
+    let ranks = refused.values().filter(can_win).filter_map(|voter| {
+        Some(rank(
+            voter.member.as_ref()?,
+            voter.last_log_id.map_or(0, |id| id.index),
+        ))
+    });
+    ranks.min().map(|(.., id)| id)
+}
+
+#[cfg(test)]
+mod tests {
+    use nezha_api::peer::{IdentifyResponse, LogId};
+    use openraft::Membership;
+
+    use super::*;
+
+    /// Each refused voter has an id, the length of its log, and whether it is a tie-breaker.
+    fn successor(voters: u64, refused: &[(NodeId, u64, bool)]) -> Option<NodeId> {
+        let membership = Membership::new_with_defaults(vec![(1..=voters).collect()], 1..=voters);
+        let refused = refused.iter().map(|&(node_id, index, is_tie_breaker)| {
+            let member = IdentifyResponse {
+                node_id,
+                is_tie_breaker,
+                initialized: true,
+                ..Default::default()
+            };
+            let last_log_id = Some(LogId {
+                term: 1,
+                node: 1,
+                index,
+            });
+            (
+                node_id,
+                ProbeLeaderResponse {
+                    is_refused: true,
+                    last_log_id,
+                    member: Some(member),
+                },
+            )
+        });
+        choose(&StoredMembership::new(None, membership), &refused.collect())
+    }
+
+    #[test]
+    fn the_successor_needs_a_majority_that_would_vote_for_it() {
+        assert_eq!(successor(3, &[(2, 9, false)]), None);
+        assert_eq!(successor(5, &[(2, 9, false), (3, 9, false)]), None);
+        assert_eq!(successor(3, &[(2, 9, true), (3, 9, false)]), Some(3));
+        assert_eq!(
+            successor(3, &[(2, 9, true), (3, 8, false)]),
+            Some(2),
+            "only it can win"
+        );
+        assert_eq!(
+            successor(5, &[(2, 9, true), (3, 8, false), (4, 8, false), (5, 7, false)]),
+            Some(3)
+        );
+    }
+}

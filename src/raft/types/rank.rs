@@ -1,0 +1,104 @@
+//! Ranks the members for leadership.
+
+use std::cmp::Reverse;
+use std::fmt;
+
+use nezha_api::peer::IdentifyResponse;
+
+use super::NodeId;
+
+/// Why a member should not lead. The later ones are worse.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Handicap {
+    /// No reason.
+    None,
+    /// Its last syncs were slow for seconds.
+    SlowDisk,
+    /// It has `--tie-breaker`.
+    TieBreaker,
+    /// It accepts no puts.
+    NoSpace,
+    /// It has corrupt files, and so cannot send snapshots.
+    Corruption,
+    /// A sync has lasted longer than an election timeout. No member with this or a worse handicap receives
+    /// leadership.
+    HangingDisk,
+    /// It has other keys than the majority, and serves no calls.
+    Minority,
+    /// It has begun a planned stop.
+    Stopping,
+    /// It has not responded.
+    Unreachable,
+}
+
+impl Handicap {
+    /// Returns the worst handicap of a member.
+    pub(crate) fn of(member: &IdentifyResponse) -> Self {
+        // Members of 0.2.0 report only the bytes.
+        let lacks_space = member.lacks_space || member.disk_bytes > 0 && member.available_bytes == 0;
+        let handicaps = [
+            (!member.initialized, Self::Unreachable),
+            (member.is_stopping, Self::Stopping),
+            (member.is_minority, Self::Minority),
+            (member.is_disk_hanging, Self::HangingDisk),
+            (member.is_corrupt, Self::Corruption),
+            (lacks_space, Self::NoSpace),
+            (member.is_tie_breaker, Self::TieBreaker),
+            (member.is_disk_slow, Self::SlowDisk),
+        ];
+        let worst = handicaps.into_iter().find(|(applies, _)| *applies);
+        worst.map_or(Self::None, |(_, handicap)| handicap)
+    }
+
+    /// Whether a transfer from a leader with the handicap `own` helps. A full disk and corrupt files are
+    /// equally bad.
+    pub(crate) fn is_better_than(self, own: Self) -> bool {
+        self < own.min(Self::HangingDisk) && (self, own) != (Self::NoSpace, Self::Corruption)
+    }
+}
+
+/// Completes "the member ...".
+impl fmt::Display for Handicap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::None => "is healthy",
+            Self::SlowDisk => "has a slow disk",
+            Self::TieBreaker => "is a tie-breaker",
+            Self::NoSpace => "has no space for puts",
+            Self::Corruption => "has corrupt files",
+            Self::HangingDisk => "has a disk that hangs",
+            Self::Minority => "has other keys than the majority",
+            Self::Stopping => "is stopping",
+            Self::Unreachable => "is unreachable",
+        })
+    }
+}
+
+/// Returns the rank of a member whose log ends at `log_index`. The lowest one is the best leader.
+pub(crate) fn rank(member: &IdentifyResponse, log_index: u64) -> (Handicap, Reverse<u64>, NodeId) {
+    (Handicap::of(member), Reverse(log_index), member.node_id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Handicap::*;
+
+    #[test]
+    fn leadership_never_moves_back_and_forth() {
+        let all = [
+            None,
+            SlowDisk,
+            TieBreaker,
+            NoSpace,
+            Corruption,
+            HangingDisk,
+            Minority,
+            Stopping,
+        ];
+        for (one, other) in all.iter().flat_map(|one| all.map(|other| (*one, other))) {
+            assert!(!(one.is_better_than(other) && other.is_better_than(one)));
+        }
+        assert!(!TieBreaker.is_better_than(SlowDisk) && TieBreaker.is_better_than(NoSpace));
+        assert!(!HangingDisk.is_better_than(Stopping) && Corruption.is_better_than(Stopping));
+    }
+}

@@ -1,0 +1,135 @@
+//! Gives each write an id, and finds its outcome if the leader does not respond. (I10)
+//!
+//! `raft/handle/writes.rs` decides whether a write has taken effect, or can no longer commit.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use futures::future::BoxFuture;
+use nezha_api::errors::{self, CallError};
+use nezha_api::v1::WriteId;
+use nezha_raft::{RaftHandle, WriteOutcome};
+use nezha_store::txn::DetachedResult;
+use tokio::time::timeout_at;
+
+use super::call_context::{CallContext, Origin};
+use super::methods::ResponseKind;
+use crate::memory::{Admitted, Reply};
+use crate::node_state::{LeaderInfo, Responder};
+
+/// Creates the response to a write that has taken effect.
+pub trait ResponseBuilder: Send + Sync {
+    /// Returns the encoded response.
+    fn build<'a>(
+        self: Arc<Self>,
+        kind: ResponseKind,
+        result: DetachedResult,
+        call: &'a CallContext,
+    ) -> BoxFuture<'a, Reply<Vec<u8>>>;
+}
+
+/// A write whose outcome this member can resolve.
+#[derive(Debug, Clone, Copy)]
+pub struct SentWrite {
+    pub id: WriteId,
+    /// A log index that was committed before the write was sent.
+    pub after: u64,
+}
+
+/// The write ids and the outcomes of one member.
+pub struct Outcomes {
+    responder: Arc<Responder>,
+    raft: RaftHandle,
+    builder: Arc<dyn ResponseBuilder>,
+    /// Random. With the number of a connection, it is the client in the ids of this member, so that a fence
+    /// affects no other connection.
+    first_client: u64,
+    sequence: AtomicU64,
+}
+
+impl Outcomes {
+    pub fn new(responder: Arc<Responder>, raft: RaftHandle, builder: Arc<dyn ResponseBuilder>) -> Self {
+        Self {
+            responder,
+            raft,
+            builder,
+            first_client: rand::random(),
+            sequence: AtomicU64::new(1),
+        }
+    }
+
+    /// Gives the next attempt of a write an id for `leader`, unless its client has sent one. Returns `None`
+    /// if this member will not resolve the outcome: the cluster has no ids yet, or another member does it.
+    pub fn start(&self, call: &mut CallContext, leader: &LeaderInfo) -> Option<SentWrite> {
+        let after = self
+            .raft
+            .write_position()
+            .filter(|_| call.origin != Origin::Member)?;
+        if call.write_id.is_none_or(|id| id.member != 0) {
+            call.write_id = Some(WriteId {
+                client: self.first_client.wrapping_add(call.account.id.number),
+                sequence: self.sequence.fetch_add(1, Ordering::Relaxed),
+                term: leader.term,
+                leader_id: leader.leader.as_ref().map_or(0, |leader| leader.id),
+                member: self.responder.node_id,
+            });
+        }
+        Some(SentWrite {
+            id: call.write_id?,
+            after,
+        })
+    }
+
+    /// Returns a committed log index; `None` if the cluster has no ids yet.
+    pub fn position(&self) -> Option<u64> {
+        self.raft.write_position()
+    }
+
+    /// Waits until this member has applied an entry of a later leader than that of `write`.
+    pub async fn wait_later_leader(&self, write: &SentWrite) {
+        self.raft.wait_later_leader(&write.id).await;
+    }
+
+    /// Returns the result of a write of the caller; `None` if it has changed nothing and can no longer
+    /// commit.
+    ///
+    /// Errors: OUTCOME_UNKNOWN, at the latest at the deadline.
+    pub async fn result(
+        &self,
+        write: SentWrite,
+        call: &CallContext,
+    ) -> Result<Option<DetachedResult>, CallError> {
+        let resolving = self.raft.resolve(write.id, write.after);
+        let cause = match timeout_at(call.deadline, resolving).await {
+            Ok(WriteOutcome::NoEffect) => return Ok(None),
+            Ok(WriteOutcome::Applied { user_id, .. }) if user_id != call.caller.user_id => {
+                "the id belongs to another user"
+            }
+            Ok(WriteOutcome::Applied {
+                result: Some(result), ..
+            }) => return Ok(Some(result)),
+            Ok(WriteOutcome::Applied { .. }) => {
+                "the write took effect, but its response was too large to keep"
+            }
+            Ok(WriteOutcome::Unknown(cause)) => cause,
+            Err(_) => "the deadline expired before the write was committed or refused",
+        };
+        Err(errors::outcome_unknown(&self.responder.name, cause))
+    }
+
+    /// Like [`Outcomes::result`], but returns the encoded response.
+    pub async fn response(
+        &self,
+        write: SentWrite,
+        kind: ResponseKind,
+        call: &CallContext,
+    ) -> Result<Option<Admitted<Vec<u8>>>, CallError> {
+        let Some(result) = self.result(write, call).await? else {
+            return Ok(None);
+        };
+        let response = self.builder.clone().build(kind, result, call).await;
+        response
+            .map(Some)
+            .map_err(|error| errors::response_failed(&self.responder.name, &error))
+    }
+}

@@ -1,0 +1,198 @@
+//! Goal: a member reports that a write has no effect only if it can no longer commit, and returns a response
+//! only to the author of the write. (I10)
+//! Method: the tests create the ids, and send and resolve their writes in a chosen order.
+
+use std::time::Duration;
+
+use nezha_api::WRITE_ID_HEADER;
+use nezha_api::v1::kv_service_client::KvServiceClient;
+use nezha_api::v1::outcome_service_client::OutcomeServiceClient;
+use nezha_api::v1::{PrepareRequest, PrepareResponse, PutRequest, PutResponse, ResolveRequest, WriteId};
+use nezha_jepsen::cluster::programs::planted_kvd;
+use nezha_jepsen::cluster::trace::Tracer;
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, assert_refused, block_on, eventually, retry};
+use prost::Message;
+use rustix::process::Signal;
+use tonic::metadata::MetadataValue;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status};
+
+use crate::auth::scenario;
+use crate::auth::session::Session;
+use crate::integrity::corruption::log_files;
+
+const KEY: &str = "a/key";
+
+async fn prepare(channel: Channel) -> PrepareResponse {
+    let call = async || {
+        OutcomeServiceClient::new(channel.clone())
+            .prepare(PrepareRequest {})
+            .await
+    };
+    retry("a position", call).await.into_inner()
+}
+
+/// Waits until all members have a feature level with ids.
+pub async fn wait_for_ids(cluster: &Cluster) {
+    for node in cluster.started_nodes() {
+        eventually("a feature level with ids", SERVING_PATIENCE, || async {
+            prepare(node.conn().channel())
+                .await
+                .log_index
+                .ok_or("no log index".to_owned())
+        })
+        .await;
+    }
+}
+
+/// Returns an id for the current leader, and a position.
+async fn new_id(channel: Channel, sequence: u64) -> (WriteId, u64) {
+    let PrepareResponse { header, log_index } = prepare(channel).await;
+    let (term, leader_id) = header.map(|header| (header.term, header.leader_id)).unwrap();
+    (
+        WriteId {
+            client: 7,
+            sequence,
+            term,
+            leader_id,
+            member: 0,
+        },
+        log_index.unwrap(),
+    )
+}
+
+async fn put(channel: Channel, id: WriteId) -> Result<PutResponse, Status> {
+    let mut request = Request::new(PutRequest {
+        key: KEY.into(),
+        ..PutRequest::default()
+    });
+    request
+        .metadata_mut()
+        .insert_bin(WRITE_ID_HEADER, MetadataValue::from_bytes(&id.encode_to_vec()));
+    Ok(KvServiceClient::new(channel).put(request).await?.into_inner())
+}
+
+/// Returns the revision of a put; `None` if it can no longer commit.
+async fn resolve(channel: Channel, (id, after): (WriteId, u64)) -> Result<Option<u64>, Status> {
+    let method = "/nezha.v1.KvService/Put".into();
+    let request = ResolveRequest {
+        id: Some(id),
+        method,
+        after_index: after,
+    };
+    let response = OutcomeServiceClient::new(channel)
+        .resolve(request)
+        .await?
+        .into_inner()
+        .response;
+    Ok(response.map(|bytes| PutResponse::decode(bytes).unwrap().mod_revision))
+}
+
+#[test]
+fn a_late_copy_is_refused_and_apply_ignores_ids() {
+    let mut cluster = Cluster::serving_steadily(3);
+    block_on(async {
+        wait_for_ids(&cluster).await;
+        let (leader, conns) = (cluster.leader().await, cluster.conns());
+        let follower = (leader + 1) % 3;
+        let (late, after) = new_id(conns[follower].channel(), 1).await;
+        assert_eq!(
+            resolve(conns[follower].channel(), (late, after)).await.unwrap(),
+            None
+        );
+        let id = WriteId { sequence: 2, ..late };
+        let of_other_leader = WriteId {
+            leader_id: id.leader_id % 3 + 1,
+            ..id
+        };
+        for conn in &conns {
+            for refused in [late, of_other_leader] {
+                assert_refused(
+                    put(conn.channel(), refused).await,
+                    Code::Unavailable,
+                    "NOT_LEADER",
+                );
+            }
+            assert!(!conn.get(KEY).await.unwrap().found);
+        }
+
+        let revision = put(conns[follower].channel(), id).await.unwrap().mod_revision;
+        for conn in &conns {
+            assert_eq!(
+                resolve(conn.channel(), (id, after)).await.unwrap(),
+                Some(revision)
+            );
+        }
+        cluster.nodes[follower].stop();
+        cluster.nodes[follower].start();
+        cluster.wait_serving().await;
+        let forgotten = resolve(cluster.nodes[follower].conn().channel(), (late, after)).await;
+        assert!(forgotten.unwrap_err().message().contains("does not remember"));
+        // Only two members remember this id, but all apply its second copy.
+        put(conns[leader].channel(), id).await.unwrap();
+        for conn in cluster.conns() {
+            assert_eq!(conn.get(KEY).await.unwrap().metadata.unwrap().version, 2);
+        }
+    });
+}
+
+#[test]
+fn a_write_whose_response_fails_is_not_repeated() {
+    let mut cluster = Cluster::serving(1);
+    block_on(async {
+        cluster.nodes[0].conn().put_surely(KEY, vec![1; 10_000]).await;
+        // The restart empties the cache.
+        cluster.stop_all();
+        cluster.start_all();
+        wait_for_ids(&cluster).await;
+        let (output, node) = (cluster.root().join("trace"), &mut cluster.nodes[0]);
+        let (log, injection) = (
+            log_files(&node.dir).pop().unwrap(),
+            "pread64,preadv,preadv2:error=EIO",
+        );
+        let tracer = Tracer::inject_into(node.process().pid(), output, injection, &log).unwrap();
+        let put = r#"{"key":"<a/key>","prev_kv":true}"#;
+        Session::anonymous(node).call("KV/Put", put).await.unwrap_err();
+        drop(tracer);
+        assert_eq!(node.conn().get(KEY).await.unwrap().metadata.unwrap().version, 2);
+    });
+}
+
+#[test]
+fn another_user_cannot_read_a_response() {
+    scenario(Cluster::new(1), async |cluster, root, _| {
+        let alice = Session::with_certificate(&cluster.nodes[0], "alice").channel;
+        let write = new_id(alice.clone(), 1).await;
+        let revision = put(alice.clone(), write.0).await.unwrap().mod_revision;
+        assert!(
+            resolve(root.channel, write)
+                .await
+                .unwrap_err()
+                .message()
+                .contains("another user")
+        );
+        assert_eq!(resolve(alice, write).await.unwrap(), Some(revision));
+    });
+}
+
+#[test]
+fn a_write_is_not_repeated_below_the_feature_level() {
+    let mut cluster = Cluster::new(3).steady();
+    cluster.nodes[2].program = planted_kvd();
+    cluster.nodes[2].env = vec![("NEZHA_PREVIOUS_FEATURE_LEVEL".into(), "1".into())];
+    let mut cluster = cluster.start_and_serve();
+    block_on(async {
+        let leader = cluster.leader().await;
+        let conn = cluster.nodes[usize::from(leader == 0)].conn();
+        conn.put_surely("other", "value").await;
+        assert_eq!(prepare(conn.channel()).await.log_index, None);
+        cluster.nodes[leader].process().signal(Signal::STOP);
+        let kill = async {
+            tokio::time::sleep(Duration::from_secs(2)).await;
+            cluster.nodes[leader].kill();
+        };
+        let (unknown, ()) = tokio::join!(conn.put(KEY, "value"), kill);
+        assert_refused(unknown, Code::DeadlineExceeded, "OUTCOME_UNKNOWN");
+        assert!(!retry("a read", || conn.get(KEY)).await.found);
+    });
+}
