@@ -4,6 +4,8 @@
 //! nezha-vlog) cover `vote-unordered`. The scenarios of `auto_membership.rs`, `auth/` and `backup/` run once,
 //! and without a bug in their own tests.
 
+use std::time::Duration;
+
 use nezha_jepsen::cluster::programs::planted_kvd;
 use nezha_jepsen::cluster::{Cluster, block_on};
 
@@ -16,7 +18,7 @@ use crate::backup::restore::cancels_old_watch;
 use crate::durability::flush_order::fault_after_cut;
 use crate::durability::sync_trace::early_acknowledgements;
 use crate::durability::uncommitted::visible_uncommitted;
-use crate::failover::leaders::is_deposed_by_firewall;
+use crate::failover::leaders::{delay_syncs, is_deposed_by_firewall};
 use crate::harness::membership::describe;
 use crate::harness::random;
 use crate::integrity::corruption::{self, Conduct};
@@ -174,4 +176,27 @@ fn backup_gap_hidden_is_caught_by_a_deleted_file() {
 fn depose_alone_is_caught_by_a_firewall() {
     let is_deposed = is_deposed_by_firewall(|cluster| plant("depose-alone", cluster));
     assert!(is_deposed, "bug not detected");
+}
+
+#[test]
+fn hung_leader_stays_is_caught_by_a_put_at_a_follower() {
+    let mut cluster = plant(
+        "hung-leader-stays",
+        Cluster::new(3).with_options(&["--election-timeout=2s"]),
+    )
+    .start_and_serve();
+    block_on(async {
+        let leader = cluster.leader().await;
+        let _tracer = delay_syncs(&mut cluster, leader, "600s");
+        let conn = cluster.nodes[(leader + 1) % 3]
+            .conn()
+            .patience(Duration::from_secs(4));
+        // The first sync may start before strace delays it.
+        for _ in 0..10 {
+            if conn.put("key", "value").await.is_err() {
+                return;
+            }
+        }
+        panic!("bug not detected");
+    });
 }

@@ -9,7 +9,7 @@ use rand::RngExt;
 use crate::env::host::Bootstrap;
 use crate::env::net::{self, client_addr};
 use crate::operator::Request;
-use crate::plan::{self, CrashKind, Fault, Target};
+use crate::plan::{self, CrashKind, DiskSpeed, Fault, Target};
 use crate::runner::{Runner, Scheduled};
 
 /// Free bytes of a full disk.
@@ -175,10 +175,14 @@ impl Runner<'_> {
                 self.hosts[position].disk().fill(FULL_DISK_FREE_BYTES);
                 self.after(*duration, Scheduled::FreeDisk(position));
             }
-            Fault::SlowDisk { target, duration } => {
+            Fault::SlowDisk {
+                target,
+                speed,
+                duration,
+            } => {
                 self.count_fault(name);
                 let position = self.resolve(*target);
-                self.hosts[position].set_slow_disk(true);
+                self.hosts[position].set_disk_speed(*speed);
                 self.after(*duration, Scheduled::EndSlowDisk(position));
             }
             Fault::ClockJump { target, by } => {
@@ -299,6 +303,41 @@ impl Runner<'_> {
                 self.hosts[position].power_cut_at(point);
             }
         }
+    }
+
+    /// Injects a fault into the leader that lasts until the next repair. Returns false if the others are no
+    /// majority.
+    pub(crate) fn inject_lasting_fault(&mut self) -> bool {
+        let Some(leader) = self.leader().filter(|_| self.members().count() >= 3) else {
+            return false;
+        };
+        let (target, duration) = (Target::Member(leader), Duration::from_secs(3600));
+        let fault = match self.rng.random_range(0..6) {
+            0 => Fault::Crash {
+                target,
+                kind: CrashKind::Kill,
+                downtime: duration,
+            },
+            way @ (1 | 2) => Fault::Partition {
+                targets: vec![leader],
+                one_way: way == 1,
+                duration,
+            },
+            3 => Fault::DiskFull { target, duration },
+            4 => Fault::SlowDisk {
+                target,
+                speed: DiskSpeed::Slow,
+                duration,
+            },
+            _ => Fault::SlowDisk {
+                target,
+                speed: DiskSpeed::Hung,
+                duration,
+            },
+        };
+        self.say(format!("lasting fault: {fault:?}"));
+        self.inject(&fault);
+        true
     }
 
     /// Ends all faults and starts all stopped members.

@@ -11,6 +11,17 @@ use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
 
+/// Speed of a disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskSpeed {
+    /// No fault.
+    Normal,
+    /// Each operation takes up to 0.4 s.
+    Slow,
+    /// The log is not written.
+    Hung,
+}
+
 /// What a crash ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CrashKind {
@@ -160,8 +171,10 @@ pub enum Fault {
         /// How long.
         duration: Duration,
     },
-    /// Each disk operation takes up to 0.4 s.
+    /// The disk is slow, or hangs.
     SlowDisk {
+        /// Speed of the disk.
+        speed: DiskSpeed,
         /// Affected member.
         target: Target,
         /// How long.
@@ -235,6 +248,10 @@ impl Fault {
             Fault::Loss { .. } => FaultKind::Loss,
             Fault::Eio { .. } => FaultKind::Eio,
             Fault::DiskFull { .. } => FaultKind::DiskFull,
+            Fault::SlowDisk {
+                speed: DiskSpeed::Hung,
+                ..
+            } => FaultKind::HungDisk,
             Fault::SlowDisk { .. } => FaultKind::SlowDisk,
             Fault::Admin { call, .. } => match call {
                 AdminCall::Transfer => FaultKind::Transfer,
@@ -341,6 +358,7 @@ fn follow_up(rng: &mut StdRng, members: usize, at: Duration, plan: &mut Vec<Plan
         plan.push(PlannedFault {
             at: election,
             fault: Fault::SlowDisk {
+                speed: DiskSpeed::Slow,
                 target,
                 duration: millis(rng, 500..3_000),
             },
@@ -468,7 +486,12 @@ fn fault(rng: &mut StdRng, members: usize) -> Fault {
             target,
             duration: millis(rng, 500..4_000),
         },
-        68..73 => Fault::SlowDisk {
+        kind @ 68..73 => Fault::SlowDisk {
+            speed: if kind < 71 {
+                DiskSpeed::Slow
+            } else {
+                DiskSpeed::Hung
+            },
             target,
             duration: millis(rng, 200..3_000),
         },

@@ -32,6 +32,8 @@ const TICK: Duration = Duration::from_millis(1);
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time limit until all members have the same data after the repair.
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(40);
+/// Time limit until a healthy majority acknowledges a write.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time limit of the final reads.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -132,6 +134,9 @@ pub fn run(options: &RunOptions) -> RunResult {
         runner.sim.client("operator", operator::run(queue, endpoints));
         runner.play(options, &plan);
         runner.heal();
+        if options.schedule == Schedule::Mixed {
+            runner.check_progress();
+        }
         signals.stop.store(true, Ordering::Relaxed);
         let stopped = |_: &Runner<'_>| signals.stopped.load(Ordering::Relaxed);
         if runner.wait_for("clients stop", CONVERGE_TIMEOUT, stopped)
@@ -166,6 +171,21 @@ fn workloads(long: bool) -> Vec<Arc<dyn Workload>> {
 }
 
 impl Runner<'_> {
+    /// Checks that the other members acknowledge a write while a fault of the leader remains. (R25)
+    fn check_progress(&mut self) {
+        let is_settled = |runner: &Runner<'_>| runner.is_serving() && !runner.operator.is_busy();
+        if self.wait_for("all members run", CONVERGE_TIMEOUT, is_settled) && self.inject_lasting_fault() {
+            let invoked = self.recorder.invoked();
+            let has_write = |runner: &Runner<'_>| runner.recorder.has_write_after(invoked);
+            self.wait_for(
+                "the majority acknowledges a write (R25)",
+                PROGRESS_TIMEOUT,
+                has_write,
+            );
+            self.heal();
+        }
+    }
+
     fn read(&mut self, signals: &Signals) {
         let names = self.members().map(|host| host.name.clone()).collect();
         *signals.members.lock() = names;

@@ -17,7 +17,7 @@ use crate::checks::invariants::{Invariants, Subject};
 use crate::env::host::{Bootstrap, Host, ProcessExit, Running};
 use crate::env::net;
 use crate::operator::OperatorQueue;
-use crate::plan::{self, CrashKind, PlannedFault, PowerCutPoint, Schedule};
+use crate::plan::{self, CrashKind, DiskSpeed, PlannedFault, PowerCutPoint, Schedule};
 
 /// Steps between two checks of the invariants.
 const CHECK_STEPS: u64 = 10;
@@ -322,7 +322,7 @@ impl<'a> Runner<'a> {
                 }
             }
             Scheduled::FreeDisk(position) => self.hosts[position].disk().set_capacity(None),
-            Scheduled::EndSlowDisk(position) => self.hosts[position].set_slow_disk(false),
+            Scheduled::EndSlowDisk(position) => self.hosts[position].set_disk_speed(DiskSpeed::Normal),
             Scheduled::EndWrongClock(position) => self.hosts[position].set_clock_error(0),
             Scheduled::CorrectNames => net::misdirect(&[]),
             Scheduled::StopRemoved(position) => {

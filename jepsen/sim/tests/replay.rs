@@ -49,7 +49,11 @@ fn faults_can_be_left_out_and_logs_change_nothing() {
     assert!(whole.planned > 1 && !whole.faults.is_empty(), "{whole:?}");
     let all: Vec<String> = (0..whole.planned).map(|number| number.to_string()).collect();
     let none = line(&[&args[..], &["--without", &all.join(",")]].concat());
-    assert!(none.faults.is_empty() && none.violations.is_empty(), "{none:?}");
+    // The fault of the check for progress (R25) is not planned, and remains.
+    assert!(
+        none.faults.values().sum::<u64>() == 1 && none.violations.is_empty(),
+        "{none:?}"
+    );
     assert_ne!(none.trace, whole.trace);
     let logged = sim(&[&args[..], &["--log", "info", "--timeline"]].concat());
     let told = String::from_utf8(logged.stdout).unwrap();

@@ -58,6 +58,10 @@ pub static REQUESTS: &[Request] = &[
     read("/nezha.v1.KvService/Get", "value", r#"{"key":"<large/0>"}"#),
     read("/nezha.v1.KvService/Scan", "range", r#"{"prefix":"<large/>"}"#),
     read("/nezha.v1.KvService/ListChildren", "", r#"{"prefix":"<large/>","sizes":true}"#),
+    read("/nezha.v1.OutcomeService/Prepare", "", EMPTY),
+    // No leader has this term, so each call waits for its deadline.
+    read("/nezha.v1.OutcomeService/Resolve", "waiter",
+        r#"{"id":{"term":1000000,"leader_id":1},"method":"/nezha.v1.KvService/Put"}"#),
     read("/nezha.v1.PipelineService/Pipeline", "get", r#"{"get":{"key":"<large/0>"}}"#),
     write("/nezha.v1.PipelineService/Pipeline", "put",
         r#"{"put":{"key":"<neighbour/key>","value":"<200000>"}}"#),

@@ -8,6 +8,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
+use super::progress::Progress;
 use super::target_cluster::{Api, Refused, TargetCluster};
 use super::undo::{ActiveFault, Link, Undo};
 use super::{FaultKind, Maintenance, PlannedFault, Schedule};
@@ -63,6 +64,7 @@ pub struct Executor<V, A> {
     pub(super) fatal_faults: BTreeSet<usize>,
     /// Number of unexplained exits of each member.
     pub(super) unexplained: BTreeMap<usize, u32>,
+    pub(super) progress: Progress,
     say: Box<dyn Fn(&str) + Send>,
 }
 
@@ -106,6 +108,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
             past: BTreeMap::new(),
             fatal_faults: BTreeSet::new(),
             unexplained: BTreeMap::new(),
+            progress: None,
             say: Box::new(say),
         }
     }
@@ -119,10 +122,14 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
             schedule.faults.iter().map(|fault| (fault, fault.at)).collect();
         while !stop.load(Ordering::Relaxed) && self.report.harness_failures.is_empty() {
             let now = self.cluster.now() - started;
+            self.restart_exited();
+            if self.waits_for_progress(now) {
+                self.cluster.sleep(TICK);
+                continue;
+            }
             if now >= duration {
                 break;
             }
-            self.restart_exited();
             self.undo_due(now);
             let mut waiting = Vec::new();
             // Membership changes that are due need a healthy cluster too.

@@ -25,6 +25,8 @@ pub enum FaultKind {
     FsyncErrors,
     /// Throttled writes.
     SlowDisk,
+    /// Syncs that do not return.
+    HungDisk,
     /// A write or sync that fails with EIO.
     Eio,
     /// SIGKILL at a system call.
@@ -77,7 +79,7 @@ pub enum FaultGroup {
 use FaultGroup::{Api, Disk, Membership, Network, Process};
 
 /// Kind, name, group, description.
-const TABLE: [(FaultKind, &str, FaultGroup, &str); 27] = [
+const TABLE: [(FaultKind, &str, FaultGroup, &str); 28] = [
     (
         FaultKind::Kill,
         "kill",
@@ -129,6 +131,7 @@ const TABLE: [(FaultKind, &str, FaultGroup, &str); 27] = [
         "fsync fails with EIO; later a restart on a working disk",
     ),
     (FaultKind::SlowDisk, "slow-disk", Disk, "writes are throttled"),
+    (FaultKind::HungDisk, "hung-disk", Disk, "syncs do not return"),
     (
         FaultKind::Eio,
         "eio",

@@ -18,6 +18,9 @@ pub const OF_THE_LEADER: &str = "of the leader";
 /// Extra downtime of the last member after a power cut, so that the others have elected a leader.
 const LAST_EXTRA_DOWNTIME: Duration = Duration::from_millis(3000);
 
+/// Injection that blocks syncs until it ends.
+const HUNG_SYNCS: &str = "fsync,fdatasync:delay_enter=600s";
+
 /// Result of an injection.
 pub(super) struct Injected {
     pub(super) number: usize,
@@ -88,6 +91,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
             FaultKind::DiskFull
             | FaultKind::FsyncErrors
             | FaultKind::SlowDisk
+            | FaultKind::HungDisk
             | FaultKind::Eio
             | FaultKind::KillAtCall => self.inject_disk_fault(planned)?,
             FaultKind::KillAtInstall => self.kill_follower_for_install(planned)?,
@@ -359,6 +363,10 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
             (FaultKind::SlowDisk, Parameters::Throttle { bytes_per_second }) => {
                 self.cluster.slow_disk(target, Some(bytes_per_second))?;
                 Undo::SlowDisk(target)
+            }
+            (FaultKind::HungDisk, _) => {
+                self.cluster.inject_syscall_faults(target, Some(HUNG_SYNCS))?;
+                Undo::SyscallFaults(target)
             }
             (kind, Parameters::Call { calls, nth }) => {
                 self.cluster

@@ -13,6 +13,7 @@ mod inject;
 mod links;
 mod members;
 mod operator_errors;
+mod progress;
 mod real;
 mod schedule;
 mod target_cluster;

@@ -236,6 +236,7 @@ fn draw(rng: &mut StdRng, kind: FaultKind, at: Duration) -> PlannedFault {
         FaultKind::Partition
         | FaultKind::Burst
         | FaultKind::SlowDisk
+        | FaultKind::HungDisk
         | FaultKind::Delay
         | FaultKind::Loss
         | FaultKind::ClientCut => match rng.random_range(0..10) {

@@ -26,9 +26,9 @@ pub struct Recipe {
 
 /// Small segments, so that gc and purges have work, and cold files exist.
 const SMALL: &[&str] = &["--log-segment-bytes=1MiB", "--space-floor-bytes=8MiB"];
-/// All planted bugs of `kvd` except `vote-unordered`. Clients cannot notice that one, because Raft waits for
-/// each vote before it submits other writes. The crash tests of the log find it.
-pub const RECIPES: [Recipe; 21] = [
+/// The planted bugs that these clients can notice. The process tests find the others. The crash tests of the
+/// log find `vote-unordered`, because Raft waits for each vote before it submits other writes.
+pub const RECIPES: [Recipe; 23] = [
     Recipe {
         bug: "ack-before-fsync",
         about: "writes are acknowledged before they are synced",
@@ -134,6 +134,22 @@ pub const RECIPES: [Recipe; 21] = [
         about: "an acknowledged write is lost during a leadership transfer",
         workload: "register,set",
         only: "transfer,partition",
+        kvd: &[],
+        rate: 1500,
+    },
+    Recipe {
+        bug: "resend-before-fence",
+        about: "a write is sent again while its first copy can still commit",
+        workload: "counter",
+        only: "kill,pause",
+        kvd: &[],
+        rate: 1500,
+    },
+    Recipe {
+        bug: "answer-of-other-write",
+        about: "a write without a response receives the response to an earlier write",
+        workload: "counter",
+        only: "kill,pause",
         kvd: &[],
         rate: 1500,
     },

@@ -10,8 +10,8 @@ const SLOTS: usize = 3;
 /// Increments of a counter before a new one replaces it.
 const PER_KEY: u64 = 500;
 
-/// Increments counters with a read and a conditional write. The version of a key must equal its count: this
-/// finds lost and duplicate increments.
+/// Increments counters with plain writes, and with a read and a conditional write. The version of a key must
+/// count each acknowledged increment once, and no refused one.
 pub struct Counter {
     keys: Rotation,
 }
@@ -30,7 +30,7 @@ impl Workload for Counter {
     }
 
     fn about(&self) -> &'static str {
-        "increments with read and compare-and-swap"
+        "increments, plain and with compare-and-swap"
     }
 
     fn share(&self) -> usize {
@@ -42,6 +42,12 @@ impl Workload for Counter {
             while client.turn().await {
                 let slot = client.rng.random_range(0..self.keys.slots());
                 let key = self.keys.key(slot);
+                // Only a plain write takes effect twice if a member repeats it.
+                if client.once_in(2) {
+                    let value = client.new_value(0);
+                    client.write(&key, value).await;
+                    continue;
+                }
                 let Some(revision) = revision_read(&client.read(&key).await) else {
                     continue;
                 };

@@ -63,7 +63,7 @@ fn a_minority_behind_a_firewall_does_not_depose_the_leader() {
     assert!(!is_deposed_by_firewall(|cluster| cluster));
 }
 
-fn delay_syncs(cluster: &mut Cluster, i: usize, delay: &str) -> Tracer {
+pub fn delay_syncs(cluster: &mut Cluster, i: usize, delay: &str) -> Tracer {
     let output = cluster.root().join(format!("{i}-{delay}.trace"));
     let injection = format!("fdatasync,fsync:delay_enter={delay}");
     Tracer::inject(cluster.nodes[i].process().pid(), output, &injection).unwrap()

@@ -144,10 +144,12 @@ impl Invariants {
     /// all committed entries.
     fn elections(&mut self, subject: &Subject<'_>, metrics: &RaftStatus, violations: &mut Violations<'_>) {
         let seen = self.seen.entry(subject.name.to_owned()).or_default();
-        violations.unless(metrics.term >= seen.term, || {
-            format!("R4: term decreased from {} to {}", seen.term, metrics.term)
+        // The status has the term of the leader, which a member with a hanging disk has not synced.
+        let term = subject.running.raft.durable_term();
+        violations.unless(term >= seen.term, || {
+            format!("R4: term decreased from {} to {term}", seen.term)
         });
-        seen.term = metrics.term;
+        seen.term = term;
         let log = subject.running.store.log();
         let voted = log.vote().map_or((0, 0), |vote| (vote.term, vote.node));
         let last = log.last_log_id().map_or((0, 0), |id| (id.term, id.node));

@@ -19,6 +19,8 @@ use rand::{RngExt, SeedableRng};
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 
+use crate::plan::DiskSpeed;
+
 /// Delay of a piece of work by thread and disk, with a normal and with a slow disk.
 const NORMAL_MICROS: std::ops::Range<u64> = 50..2_000;
 const SLOW_MICROS: std::ops::Range<u64> = 20_000..400_000;
@@ -29,12 +31,12 @@ const START_YEARS: u32 = 50;
 
 /// Executor of a node between two restarts.
 pub struct Executor {
-    shared: Mutex<Shared>,
+    shared: Arc<Mutex<Shared>>,
 }
 
 struct Shared {
     rng: StdRng,
-    has_slow_disk: bool,
+    disk: DiskSpeed,
     clock_error_years: i32,
     exit: Option<i32>,
 }
@@ -43,18 +45,18 @@ impl Executor {
     /// Creates an executor that draws its delays from `seed`.
     pub fn new(seed: u64) -> Arc<Executor> {
         Arc::new(Executor {
-            shared: Mutex::new(Shared {
+            shared: Arc::new(Mutex::new(Shared {
                 rng: StdRng::seed_from_u64(seed),
-                has_slow_disk: false,
+                disk: DiskSpeed::Normal,
                 clock_error_years: 0,
                 exit: None,
-            }),
+            })),
         })
     }
 
-    /// Makes the disk slow, or fast again.
-    pub fn set_slow_disk(&self, is_slow: bool) {
-        self.shared().has_slow_disk = is_slow;
+    /// Sets the speed of the disk.
+    pub fn set_disk_speed(&self, speed: DiskSpeed) {
+        self.shared().disk = speed;
     }
 
     /// Sets how far the date is ahead.
@@ -69,7 +71,7 @@ impl Executor {
 
     fn delay(&self) -> Duration {
         let shared = &mut *self.shared();
-        let range = if shared.has_slow_disk {
+        let range = if shared.disk == DiskSpeed::Slow {
             SLOW_MICROS
         } else {
             NORMAL_MICROS
@@ -210,14 +212,20 @@ impl SimulatedExecutor for Executor {
     fn spawn_loop(&self, mut step: Box<dyn FnMut() -> ControlFlow<()> + Send>) {
         // Its own generator, so that the number of rounds does not change the delays of other work.
         let mut rng = StdRng::seed_from_u64(self.shared().rng.random());
-        let first = self.delay();
+        let (first, shared) = (self.delay(), self.shared.clone());
         tokio::spawn(async move {
             sleep(first).await;
             loop {
-                if step().is_break() {
+                let disk = shared.lock().disk;
+                if disk != DiskSpeed::Hung && step().is_break() {
                     return;
                 }
-                sleep(Duration::from_micros(rng.random_range(200..1500))).await;
+                let micros = if disk == DiskSpeed::Normal {
+                    200..1500
+                } else {
+                    SLOW_MICROS
+                };
+                sleep(Duration::from_micros(rng.random_range(micros))).await;
             }
         });
     }

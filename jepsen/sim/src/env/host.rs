@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 
 use super::net::{self, CLIENT_PORT, PEER_PORT, client_addr, peer_addr};
 use crate::env::executor::Executor;
-use crate::plan::{CrashKind, PowerCutPoint, Schedule};
+use crate::plan::{CrashKind, DiskSpeed, PowerCutPoint, Schedule};
 
 /// Small, so that segments fill, gc runs and lagging members need snapshots within seconds.
 const SEGMENT_BYTES: u64 = 1 << 20;
@@ -348,10 +348,10 @@ impl Host {
         }
     }
 
-    /// Makes the disk slow, or fast again.
-    pub fn set_slow_disk(&self, is_slow: bool) {
+    /// Sets the speed of the disk until the process ends.
+    pub fn set_disk_speed(&self, speed: DiskSpeed) {
         if let Some(executor) = &self.state().executor {
-            executor.set_slow_disk(is_slow);
+            executor.set_disk_speed(speed);
         }
     }
 

@@ -8,6 +8,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
+use nezha_checker::history::Call;
 use parking_lot::Mutex;
 
 use crate::neighbour::Attack;
@@ -360,5 +361,18 @@ fn disk_errors_count_without_an_exit_only_if_a_staging_has_failed() {
         nemesis.inject_missing(&schedule);
         let (_, report) = nemesis.finish();
         assert_eq!(report.done["fsync-errors"], u64::from(needs_snapshots));
+    }
+}
+
+#[test]
+fn only_a_healthy_majority_must_make_progress() {
+    for (target, findings) in [(Target::Leader, 1), (Target::Majority { pick: 0 }, 0)] {
+        let (mut nemesis, recorder, _) = executor(Fake::of(3));
+        let _never_ends = recorder.begin(0, "", Call::Read { key: "key".into() });
+        let mut schedule = Schedule::draw(1, &[FaultKind::Pause], Duration::from_secs(20));
+        schedule.faults.truncate(1);
+        schedule.faults[0].target = target;
+        nemesis.run(&schedule, Duration::from_secs(20), &AtomicBool::new(false));
+        assert_eq!(nemesis.finish().1.findings.len(), findings);
     }
 }

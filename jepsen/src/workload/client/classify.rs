@@ -1,11 +1,8 @@
 //! Classifies errors: whether a failed write may have taken effect.
 //!
 //! A call of the Rust client is one operation, including its retries. This is sound because the client
-//! retries a write only if it was certainly not proposed (no connection was made, or the server reports
-//! `proposed=false`). Otherwise it returns `OutcomeUnknown` immediately: `judge` in
-//! `proto/client/src/call.rs`. A definite failure therefore never hides an earlier attempt with an unknown
-//! outcome. The client falls back from a pipeline to a unary call only if nothing was sent on the stream, or
-//! the server refused the stream before it read from it.
+//! repeats a write only if its earlier copies can no longer commit (I10), and otherwise returns
+//! `OutcomeUnknown`. A definite failure therefore never hides an earlier attempt with an unknown outcome.
 
 use nezha_api::errors::{ApiError, Reason, is_safe_to_retry};
 use nezha_checker::history::Outcome;

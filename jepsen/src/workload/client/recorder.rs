@@ -1,4 +1,4 @@
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use nezha_checker::history::{Call, Fault, History, Operation, Outcome, Watch};
@@ -9,6 +9,8 @@ pub struct Recorder {
     started: Instant,
     next_process: AtomicU64,
     counts: Counts,
+    /// Number of operations up to and including the last invoked write that was acknowledged.
+    last_write: AtomicUsize,
     operations: Mutex<Vec<Operation>>,
     watches: Mutex<Vec<Watch>>,
     faults: Mutex<Vec<Fault>>,
@@ -36,6 +38,7 @@ impl Default for Recorder {
             started: Instant::now(),
             next_process: AtomicU64::new(0),
             counts: Counts::default(),
+            last_write: AtomicUsize::new(0),
             operations: Mutex::default(),
             watches: Mutex::default(),
             faults: Mutex::default(),
@@ -85,7 +88,20 @@ impl Recorder {
         let mut operations = self.operations();
         let operation = &mut operations[running.0];
         operation.ended = Some(ended);
+        if operation.call.mutates() && matches!(outcome, Outcome::Ok { .. }) {
+            self.last_write.fetch_max(running.0 + 1, Ordering::Relaxed);
+        }
         operation.outcome = outcome;
+    }
+
+    /// Number of operations that have started.
+    pub fn invoked(&self) -> usize {
+        self.operations().len()
+    }
+
+    /// Whether a write after the first `invoked` operations was acknowledged.
+    pub fn has_write_after(&self, invoked: usize) -> bool {
+        self.last_write.load(Ordering::Relaxed) > invoked
     }
 
     /// Records a watch that has ended.

@@ -33,6 +33,8 @@ class Writers:
         # Objects with a write whose outcome is unknown.
         self.unknown = set()
         self.unexpected = []
+        # Number of requests without a response, or with a server error.
+        self.failed = 0
         # For each increment of the counter that may have taken effect: whether it was acknowledged.
         self.increments = []
         self.success_times = [time.monotonic()]
@@ -47,8 +49,9 @@ class Writers:
         try:
             status, response = self.api.call(method, path, body, content_type, timeout=30)
         except NETWORK_ERRORS:
-            return None, None
-        if status >= 500 or status == 429:
+            status = None
+        if status is None or status >= 500 or status == 429:
+            self.failed += 1
             time.sleep(0.1)
             return None, None
         if status < 300:
@@ -127,8 +130,8 @@ def test_kill_members(cluster):
     writers = Writers(api, path)
     try:
         for i, (fault, member) in enumerate(faults):
-            if member is None:
-                member = store.leader()
+            leader, failed = store.leader(), writers.failed
+            member = leader if member is None else member
             if fault == "pause":
                 store.signal(member, signal.SIGSTOP)
                 time.sleep(6)
@@ -142,6 +145,7 @@ def test_kill_members(cluster):
                 store.restart(member)
             store.wait_ready()
             time.sleep(3)
+            print(f"{fault} of {'the leader' if member == leader else 'a follower'}: {writers.failed - failed} failed requests")
     finally:
         writers.stop()
     api.wait_for_rollout(f"{deployments}/web", 20)
