@@ -5,7 +5,7 @@ mod own_calls;
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::{FutureExt, Stream, StreamExt, stream};
@@ -47,6 +47,8 @@ const WINDOW_BYTES: u64 = 8 << 20;
 /// each step when it searches for the last entry that both logs have.
 const STREAMS_WITHOUT_PROGRESS_MAX: u32 = 32;
 const REOPEN_PAUSE: Duration = Duration::from_millis(200);
+/// Interval at which an append stream without responses checks whether it delays a purge.
+const PURGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Log interval during an outage.
 const OUTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -224,9 +226,12 @@ impl PeerClient {
         // The log reader returns no entries at a corrupt one, and its repair purges it. openraft postpones
         // this purge until the stream fails, and then sends a snapshot.
         let blocks_purge = Arc::new(AtomicBool::new(false));
-        let (blocks, purges) = (blocks_purge.clone(), purge_limit.clone());
+        // The last entry that the member is known to have.
+        let matched = Arc::new(AtomicU64::new(u64::MAX));
+        let (blocks, purges, first) = (blocks_purge.clone(), purge_limit.clone(), matched.clone());
         let input = input.inspect(move |request| {
             let sent = request.prev_log_id.map_or(0, |id| id.index);
+            first.fetch_min(sent, Ordering::Relaxed);
             blocks.store(
                 request.entries.is_empty() && purges.is_requested_after(sent),
                 Ordering::Relaxed,
@@ -258,17 +263,34 @@ impl PeerClient {
             );
         }
         let this = &*self;
-        let responses = stream::unfold(Some((inbound, inflights, guard)), move |state| async move {
-            let (mut inbound, inflights, guard) = state?;
+        let state = (inbound, inflights, (guard, matched));
+        let responses = stream::unfold(Some(state), move |state| async move {
+            let (mut inbound, inflights, (guard, matched)) = state?;
             // No timeout, because a large entry may take any time. The connection ends if the peer is lost.
-            match inbound.message().await {
+            let message = loop {
+                if let Ok(message) = tokio::time::timeout(PURGE_CHECK_INTERVAL, inbound.message()).await {
+                    break message;
+                }
+                // A member with a full or hanging disk would delay the purge, and so stall the writes.
+                if this
+                    .network
+                    .purge_limit
+                    .is_requested_after(matched.load(Ordering::Relaxed))
+                {
+                    break Err(Status::aborted("the member lags behind a purge of the log"));
+                }
+            };
+            match message {
                 Ok(None) => None,
                 Ok(Some(response)) if inflights.free_oldest() => match append_result(response) {
                     Ok(result) => {
                         if result.is_ok() {
                             this.streams_without_progress.store(0, Ordering::Relaxed);
                         }
-                        Some((Ok(result), Some((inbound, inflights, guard))))
+                        if let Ok(Some(last)) = &result {
+                            matched.store(last.index, Ordering::Relaxed);
+                        }
+                        Some((Ok(result), Some((inbound, inflights, (guard, matched)))))
                     }
                     Err(error) => Some((Err(this.network_error(error)), None)),
                 },

@@ -88,6 +88,7 @@ fn a_leader_whose_disk_hangs_transfers_leadership_and_is_not_ready() {
         let tracer = delay_syncs(&mut cluster, leader, "600s");
         let conn = cluster.nodes[(leader + 1) % 3].conn();
         conn.put("key", "value").await.unwrap();
+        assert_ne!(cluster.leader().await, leader);
         assert_eq!(conn.get("key").await.unwrap().metadata.unwrap().version, 1);
         assert!(cluster.status(leader).await.disk_hang.contains("the disk hangs"));
         let (code, body) = http(&metrics[leader], "/readyz").await;
@@ -127,5 +128,20 @@ fn a_slow_leader_transfers_leadership_only_to_a_faster_disk() {
                 .ok_or("the slow member leads".to_owned())
         })
         .await;
+    });
+}
+
+/// Regression: openraft postponed the purge, so that gc freed no space and writes stalled.
+#[test]
+fn a_follower_whose_disk_hangs_does_not_block_a_purge() {
+    let mut cluster = Cluster::serving_steadily(3);
+    block_on(async {
+        let leader = cluster.leader().await;
+        let _tracer = delay_syncs(&mut cluster, (leader + 1) % 3, "600s");
+        let conn = cluster.nodes[leader].conn();
+        for _ in 0..20 {
+            conn.put("key", "value").await.unwrap();
+        }
+        conn.purge(0).await.unwrap();
     });
 }
