@@ -179,7 +179,7 @@ fn depose_alone_is_caught_by_a_firewall() {
 }
 
 #[test]
-fn hung_leader_stays_is_caught_by_a_put_at_a_follower() {
+fn hung_leader_stays_is_caught_by_a_hanging_disk() {
     let mut cluster = plant(
         "hung-leader-stays",
         Cluster::new(3).with_options(&["--election-timeout=2s"]),
@@ -188,15 +188,11 @@ fn hung_leader_stays_is_caught_by_a_put_at_a_follower() {
     block_on(async {
         let leader = cluster.leader().await;
         let _tracer = delay_syncs(&mut cluster, leader, "600s");
+        // The follower may still respond at the deadline, from its own log.
         let conn = cluster.nodes[(leader + 1) % 3]
             .conn()
             .patience(Duration::from_secs(4));
-        // The first sync may start before strace delays it.
-        for _ in 0..10 {
-            if conn.put("key", "value").await.is_err() {
-                return;
-            }
-        }
-        panic!("bug not detected");
+        let _ = conn.put("key", "value").await;
+        assert_eq!(cluster.leader().await, leader, "bug not detected");
     });
 }

@@ -16,6 +16,7 @@ use tonic_reflection::pb::v1::ServerReflectionRequest;
 use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 
+use crate::harness::membership::wait_logged;
 use crate::integrity::corruption::log_files;
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -54,8 +55,8 @@ async fn grpc_health(node: &Node, service: &str) -> Result<i32, String> {
 }
 
 /// Starts three members with an additional port for metrics, and returns its addresses.
-fn monitored() -> (Cluster, Vec<String>) {
-    let mut cluster = Cluster::new(3);
+fn monitored(options: &[&str]) -> (Cluster, Vec<String>) {
+    let mut cluster = Cluster::new(3).with_options(options);
     let mut addrs = Vec::new();
     for node in &mut cluster.nodes {
         let addr = node.client.replace(":7379", ":2381");
@@ -67,7 +68,7 @@ fn monitored() -> (Cluster, Vec<String>) {
 
 #[test]
 fn health_checks_are_truthful_with_and_without_a_majority() {
-    let (mut cluster, addrs) = monitored();
+    let (mut cluster, addrs) = monitored(&[]);
     block_on(async {
         for (node, addr) in cluster.nodes.iter().zip(&addrs) {
             assert_eq!(http(addr, "/livez").await, (200, "ok\n".to_owned()));
@@ -158,9 +159,12 @@ fn health_checks_are_truthful_with_and_without_a_majority() {
 /// Regression: `kvctl status` reported a healthy cluster while no write succeeded for minutes.
 #[test]
 fn a_slow_commit_is_reported_with_the_slow_members() {
-    let (mut cluster, addrs) = monitored();
+    // A sync that takes longer than this timeout counts as a hang.
+    let (mut cluster, addrs) = monitored(&["--election-timeout=30s"]);
     block_on(async {
         let leader = cluster.leader().await;
+        // A follower that lacks this entry after its commit would serve no reads.
+        wait_logged(&cluster.nodes[leader], "limit of the history changed").await;
         cluster.wait_caught_up().await;
         let mut tracers = Vec::new();
         for i in (0..3).filter(|i| *i != leader) {
@@ -190,7 +194,7 @@ fn a_slow_commit_is_reported_with_the_slow_members() {
             code == 6 && out.contains("but writes wait: log entry") && out.contains(&slow),
             "{out}"
         );
-        let (code, body) = http(&addrs[0], "/readyz?verbose").await;
+        let (code, body) = http(&addrs[leader], "/readyz?verbose").await;
         assert!(
             code == 200 && body.contains("[+]commit slow: log entry"),
             "{body}"
