@@ -427,6 +427,10 @@ impl GcWorker {
                     .map_or(u64::MAX, |pressure| pressure.allowed_bytes() / 4),
             );
         }
+        // Without writes, the lag of a member would never exceed the limit.
+        if space.state() == SpaceState::Refuse {
+            lagging_bytes_max = 0;
+        }
         if space.disk.is_short() {
             lagging_bytes_max = lagging_bytes_max.min(space.disk.reserve_bytes);
         }
