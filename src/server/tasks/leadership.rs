@@ -47,16 +47,14 @@ impl Leadership {
             node_id,
             ..
         } = &*self.node;
-        let (mut had_space, mut had_leader) = (Instant::now(), Instant::now());
+        let (mut full_since, mut had_leader) = (None, Instant::now());
         loop {
             let (space, leader) = (
                 self.write_controller.space(),
                 responder.leader_info().leader.clone(),
             );
             raft.set_lacks_space(space.disk.low || space.state() == SpaceState::Refuse);
-            if !space.disk.low {
-                had_space = Instant::now();
-            }
+            full_since = space.disk.low.then(|| full_since.unwrap_or_else(Instant::now));
             if leader.is_some() {
                 had_leader = Instant::now();
             }
@@ -64,7 +62,7 @@ impl Leadership {
             let must_transfer = |handicap: &Handicap| match handicap {
                 Handicap::None | Handicap::Stopping => false,
                 // A write stall alone is no reason: the next leader would reach the same limit.
-                Handicap::NoSpace => had_space.elapsed() >= DISK_FULL_DELAY,
+                Handicap::NoSpace => full_since.is_some_and(|since| since.elapsed() >= DISK_FULL_DELAY),
                 Handicap::HangingDisk => !planted!("hung-leader-stays"),
                 _ => true,
             };

@@ -337,7 +337,8 @@ fn a_purge_waits_for_space() {
 #[test]
 fn a_leader_with_a_full_disk_transfers_leadership() {
     let seed = random::seed("a_leader_with_a_full_disk_transfers_leadership", 36);
-    let mut cluster = cluster(&["--disk-reserve-bytes", "48MiB"]);
+    // A history would keep the overwritten values: a leader with free space shortens it only after minutes.
+    let mut cluster = cluster(&["--disk-reserve-bytes", "48MiB", "--history=off"]);
     let disks = on_disks(&mut cluster, 256);
     cluster.start_all();
     block_on(async {
