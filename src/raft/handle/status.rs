@@ -38,7 +38,7 @@ impl MemberInfo {
 /// State of Raft on this member.
 #[derive(Debug, Clone)]
 pub struct RaftStatus {
-    /// Current term.
+    /// Term of the known leader; without one, the term of this member.
     pub term: u64,
     /// Role of this member in Raft. A leader without a majority keeps it: see [`RaftStatus::is_leader`].
     pub role: ServerState,

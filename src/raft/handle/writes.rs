@@ -40,7 +40,7 @@ impl RaftHandle {
         done: impl FnOnce(Result<ApplyResult, WriteError>) + Send + 'static,
     ) {
         // A new leader may not have applied the feature level that the caller has seen.
-        if id.is_some() && self.write_position().is_none() {
+        if id.is_some() && self.after_index().is_none() {
             return done(Err(WriteError::NotLeader { leader: None }));
         }
         let needed = command::needed_level(command.request());
@@ -83,10 +83,10 @@ impl RaftHandle {
         rx.await.unwrap_or_else(|_| Err(raft_stopped()))
     }
 
-    /// Returns a committed log index for [`RaftHandle::resolve`]; `None` if the feature level of the cluster
-    /// has no ids yet.
-    pub fn write_position(&self) -> Option<u64> {
-        self.recent_writes.position()
+    /// Returns a committed log index, which precedes all writes that are sent from now on.
+    /// [`RaftHandle::resolve`] needs it. `None` if the feature level of the cluster has no ids yet.
+    pub fn after_index(&self) -> Option<u64> {
+        self.recent_writes.applied_index()
     }
 
     /// Waits, without a timeout, for the outcome of a write that was sent after `after` was committed. The id

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, TryStreamExt};
 use openraft::OptionalSend;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use tokio::sync::oneshot;
@@ -300,10 +300,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut chunks = entries.ready_chunks(BATCH_ENTRIES);
-        while let Some(chunk) = chunks.next().await {
+        // `ready_chunks` would allocate a whole batch for a single entry.
+        let mut entries = entries.fuse();
+        while !entries.is_done() {
             let (mut pending, mut responders): (Vec<_>, Vec<_>) =
-                chunk.into_iter().collect::<io::Result<_>>()?;
+                entries.by_ref().take(BATCH_ENTRIES).try_collect().await?;
             while !pending.is_empty() {
                 let entries = self.take_batch(&mut pending).await?;
                 let later = responders.split_off(entries.len());

@@ -127,7 +127,7 @@ impl RecentWrites {
     }
 
     /// Returns an applied log index; `None` if writes cannot have ids yet. Takes no lock.
-    pub fn position(&self) -> Option<u64> {
+    pub fn applied_index(&self) -> Option<u64> {
         (self.feature_level() >= feature_level::WRITE_IDS).then(|| self.applied_index.load(Ordering::Relaxed))
     }
 

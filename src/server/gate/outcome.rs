@@ -63,7 +63,7 @@ impl Outcomes {
     pub fn start(&self, call: &mut CallContext, leader: &LeaderInfo) -> Option<SentWrite> {
         let after = self
             .raft
-            .write_position()
+            .after_index()
             .filter(|_| call.origin != Origin::Member)?;
         if call.write_id.is_none_or(|id| id.member != 0) {
             call.write_id = Some(WriteId {
@@ -80,9 +80,9 @@ impl Outcomes {
         })
     }
 
-    /// Returns a committed log index; `None` if the cluster has no ids yet.
-    pub fn position(&self) -> Option<u64> {
-        self.raft.write_position()
+    /// See [`RaftHandle::after_index`].
+    pub fn after_index(&self) -> Option<u64> {
+        self.raft.after_index()
     }
 
     /// Waits until this member has applied an entry of a later leader than that of `write`.

@@ -168,7 +168,10 @@ impl Session {
         let is_unary = !codec.0.is_server_streaming();
         let mut request = Request::new(UnboundedReceiverStream::new(receiver));
         for (name, value) in &self.headers {
-            request.metadata_mut().insert(*name, value.parse().unwrap());
+            request
+                .metadata_mut()
+                .as_mut()
+                .insert(*name, value.parse().unwrap());
         }
         let mut grpc = Grpc::new(self.channel.clone());
         grpc.ready().await.unwrap();

@@ -113,6 +113,11 @@ fn a_slow_leader_transfers_leadership_only_to_a_faster_disk() {
         wait_for_ids(&cluster).await;
         let leader = cluster.leader().await;
         let (conn, before) = (cluster.nodes[leader].conn(), term(&cluster, leader).await);
+        let stall = delay_syncs(&mut cluster, leader, "700ms");
+        conn.put("key", "value").await.unwrap();
+        drop(stall);
+        conn.put("key", "value").await.unwrap();
+        assert_eq!(term(&cluster, leader).await, before, "a short stall");
         let mut tracers =
             Vec::from_iter((0..3).map(|i| delay_syncs(&mut cluster, (leader + i) % 3, "400ms")));
         let started = Instant::now();

@@ -5,20 +5,24 @@
 use std::time::Duration;
 
 use nezha_api::WRITE_ID_HEADER;
+use nezha_api::etcd::TxnResponse;
 use nezha_api::v1::kv_service_client::KvServiceClient;
 use nezha_api::v1::outcome_service_client::OutcomeServiceClient;
 use nezha_api::v1::{PrepareRequest, PrepareResponse, PutRequest, PutResponse, ResolveRequest, WriteId};
 use nezha_jepsen::cluster::programs::planted_kvd;
 use nezha_jepsen::cluster::trace::Tracer;
-use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, assert_refused, block_on, eventually, retry};
+use nezha_jepsen::cluster::{
+    CALL_PATIENCE, Cluster, SERVING_PATIENCE, assert_refused, block_on, eventually, retry,
+};
 use prost::Message;
 use rustix::process::Signal;
-use tonic::metadata::MetadataValue;
+use serde_json::json;
+use tonic::metadata::{Binary, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use crate::auth::scenario;
-use crate::auth::session::Session;
+use crate::auth::session::{Session, encode, number};
 use crate::integrity::corruption::log_files;
 
 const KEY: &str = "a/key";
@@ -29,7 +33,7 @@ async fn prepare(channel: Channel) -> PrepareResponse {
             .prepare(PrepareRequest {})
             .await
     };
-    retry("a position", call).await.into_inner()
+    retry("a log index", call).await.into_inner()
 }
 
 /// Waits until all members have a feature level with ids.
@@ -45,7 +49,7 @@ pub async fn wait_for_ids(cluster: &Cluster) {
     }
 }
 
-/// Returns an id for the current leader, and a position.
+/// Returns an id for the current leader, and a committed log index.
 async fn new_id(channel: Channel, sequence: u64) -> (WriteId, u64) {
     let PrepareResponse { header, log_index } = prepare(channel).await;
     let (term, leader_id) = header.map(|header| (header.term, header.leader_id)).unwrap();
@@ -73,19 +77,28 @@ async fn put(channel: Channel, id: WriteId) -> Result<PutResponse, Status> {
 }
 
 /// Returns the revision of a put; `None` if it can no longer commit.
-async fn resolve(channel: Channel, (id, after): (WriteId, u64)) -> Result<Option<u64>, Status> {
-    let method = "/nezha.v1.KvService/Put".into();
-    let request = ResolveRequest {
+async fn resolve(channel: Channel, write: (WriteId, u64)) -> Result<Option<u64>, Status> {
+    let response = resolve_call(channel, write, "/nezha.v1.KvService/Put", CALL_PATIENCE).await?;
+    Ok(response.map(|put: PutResponse| put.mod_revision))
+}
+
+async fn resolve_call<A: Message + Default>(
+    channel: Channel,
+    (id, after_index): (WriteId, u64),
+    method: &str,
+    timeout: Duration,
+) -> Result<Option<A>, Status> {
+    let mut request = Request::new(ResolveRequest {
         id: Some(id),
-        method,
-        after_index: after,
-    };
-    let response = OutcomeServiceClient::new(channel)
-        .resolve(request)
-        .await?
+        method: method.into(),
+        after_index,
+    });
+    request.set_timeout(timeout);
+    let resolved = OutcomeServiceClient::new(channel).resolve(request).await?;
+    Ok(resolved
         .into_inner()
-        .response;
-    Ok(response.map(|bytes| PutResponse::decode(bytes).unwrap().mod_revision))
+        .response
+        .map(|bytes| A::decode(bytes).unwrap()))
 }
 
 #[test]
@@ -132,6 +145,72 @@ fn a_late_copy_is_refused_and_apply_ignores_ids() {
         put(conns[leader].channel(), id).await.unwrap();
         for conn in cluster.conns() {
             assert_eq!(conn.get(KEY).await.unwrap().metadata.unwrap().version, 2);
+        }
+    });
+}
+
+/// Apply refuses the first attempt, because the compared value has changed since the leader has read it.
+#[test]
+fn a_transaction_with_several_attempts_has_the_outcome_of_the_last_one() {
+    const METHOD: &str = "/etcdserverpb.KV/Txn";
+    let mut cluster = Cluster::new(3)
+        .with_options(&["--election-timeout=30s"])
+        .start_and_serve();
+    block_on(async {
+        wait_for_ids(&cluster).await;
+        let (leader, conns) = (cluster.leader().await, cluster.conns());
+        let (conn, followers) = (&conns[leader], [1, 2].map(|i| (leader + i) % 3));
+        let last_index = async || conn.status().await.unwrap().last_log_index;
+        let wait_beyond = async |log_index| {
+            let has_grown = || async {
+                (last_index().await > log_index)
+                    .then_some(())
+                    .ok_or(String::new())
+            };
+            eventually("a proposal", SERVING_PATIENCE, has_grown).await;
+        };
+        for (sequence, is_fenced) in [(1, false), (2, true)] {
+            conn.put(KEY, "old").await.unwrap();
+            let write = new_id(conn.channel(), sequence).await;
+            let header = MetadataValue::<Binary>::from_bytes(&write.0.encode_to_vec());
+            let header = str::from_utf8(header.as_encoded_bytes()).unwrap();
+            let session = Session::anonymous(&cluster.nodes[leader]).with_header(WRITE_ID_HEADER, header);
+            let compare = json!({"key": encode(KEY), "target": "VALUE", "value": encode("new")});
+            let [success, failure] =
+                ["success", "failure"].map(|key| json!({"request_put": {"key": encode(key)}}));
+            let txn = json!({"compare": [compare], "success": [success], "failure": [failure]});
+            let mut signal = |signal| followers.map(|i| cluster.nodes[i].process().signal(signal));
+            signal(Signal::STOP);
+            let before = last_index().await;
+            let run = async {
+                wait_beyond(before).await;
+                let with_put = last_index().await;
+                let resume = async {
+                    wait_beyond(with_put).await;
+                    if is_fenced {
+                        let timeout = Duration::from_secs(3);
+                        let pending = resolve_call::<TxnResponse>(conn.channel(), write, METHOD, timeout);
+                        // The leader sets the fence before it waits for the first attempt.
+                        assert_refused(pending.await, Code::DeadlineExceeded, "OUTCOME_UNKNOWN");
+                    }
+                    signal(Signal::CONT);
+                };
+                tokio::join!(session.call("KV/Txn", txn), resume).0
+            };
+            let (put, response) = tokio::join!(conn.put(KEY, "new"), run);
+            put.unwrap();
+            let resolved =
+                resolve_call::<TxnResponse>(conns[followers[0]].channel(), write, METHOD, CALL_PATIENCE);
+            let resolved = resolved
+                .await
+                .unwrap()
+                .map(|txn| (txn.succeeded, txn.header.unwrap().revision as u64));
+            let response = response
+                .ok()
+                .map(|txn| (true, number(&txn["header"]["revision"])));
+            assert_eq!((resolved, resolved.is_none()), (response, is_fenced));
+            assert_eq!(conn.get("success").await.unwrap().metadata.unwrap().version, 1);
+            assert!(!conn.get("failure").await.unwrap().found);
         }
     });
 }
