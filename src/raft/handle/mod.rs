@@ -235,6 +235,13 @@ impl RaftHandle {
         self.reads.confirm_leader().await.map(drop)
     }
 
+    /// Sends the commit of all applied entries to `member` without waiting for further entries. A client of
+    /// that member may want to read its write there.
+    pub fn expedite_commit(&self, member: NodeId) {
+        let applied = self.store.applied_index();
+        self.network.commit_delay.expedite(member, applied);
+    }
+
     /// Returns the identity of this member, which requests for the peer ports of others need.
     pub fn identity(&self) -> &Arc<PeerIdentity> {
         self.network.identity()

@@ -1,5 +1,6 @@
 //! `RaftNetworkV2` over gRPC, with separate connections for replication, control messages and snapshots.
 
+mod commit_delay;
 mod own_calls;
 
 use std::future::Future;
@@ -25,6 +26,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 
+use self::commit_delay::CommitDelay;
 use super::connections::{ConnectionClass, Connections, client_with_stream};
 use super::failures::PeerFailures;
 use super::identity::PeerIdentity;
@@ -64,6 +66,7 @@ pub struct NetworkFactory {
     failures: PeerFailures,
     connections: Connections,
     pub(super) read_calls: Arc<ReadCalls>,
+    pub(crate) commit_delay: CommitDelay,
 }
 
 impl NetworkFactory {
@@ -87,6 +90,7 @@ impl NetworkFactory {
             purge_limit,
             contact,
             failures: PeerFailures::default(),
+            commit_delay: CommitDelay::default(),
         }
     }
 
@@ -237,6 +241,7 @@ impl PeerClient {
                 Ordering::Relaxed,
             );
         });
+        let input = Box::pin(self.network.commit_delay.clone().delay(self.target, input));
         let outbound = stream::unfold((input, inflights.clone()), move |(mut input, inflights)| {
             let (purge_limit, contact) = (purge_limit.clone(), contact.clone());
             async move {

@@ -92,10 +92,12 @@ impl ReadIndex {
     /// Returns a read index for the member `caller`, which has stated `vote`. This member may not have
     /// applied it yet.
     pub async fn for_member(&self, caller: NodeId, vote: Vote) -> RoundResult {
-        match LeaderState::read(&self.member.raft).await {
-            Some(leader) if leader.is_confirmed_by(caller, vote) => Ok(leader.committed),
-            _ => self.confirm_leader().await,
-        }
+        let read_index = match LeaderState::read(&self.member.raft).await {
+            Some(leader) if leader.is_confirmed_by(caller, vote) => leader.committed,
+            _ => self.confirm_leader().await?,
+        };
+        self.member.network.commit_delay.expedite(caller, read_index);
+        Ok(read_index)
     }
 }
 
@@ -195,7 +197,7 @@ impl RoundRunner {
             return Err(ReadError::Lagging);
         }
         let read_index = self.request_read_index().await?;
-        // The leader sends each new commit index immediately: see OPENRAFT.md.
+        // The leader sends the commit of a read index without a delay.
         for _ in 0..APPLY_WAITS_MAX {
             let applied = self.store.applied_index();
             match timeout(APPLY_WAIT, wait_applied(&self.raft, &self.store, read_index)).await {

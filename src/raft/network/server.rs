@@ -430,6 +430,7 @@ impl PeerService for PeerServer {
         let (from, running) = (self.identity.check(request.metadata())?, self.running()?);
         let fence = running.fences.set(&running.raft, request.get_ref()).await;
         let fence = fence.ok_or_else(|| Status::unavailable("this member is not the leader of the write"))?;
+        running.probe.network.commit_delay.expedite(from, fence.log_index);
         Ok(self.identity.respond(from, fence))
     }
 

@@ -102,6 +102,7 @@ impl PeerRouter {
                 response.headers_mut().insert(CUT_OFF, 1.into());
             }
             response.extensions_mut().insert(call);
+            services.node.raft.expedite_commit(member);
             let revision = services.node.store.index().revision();
             response.headers_mut().insert(LEADER_REVISION, revision.into());
             // The stream of writes keeps the extensions instead of the body.
