@@ -82,7 +82,8 @@ pub const RECIPES: [Recipe; 23] = [
         bug: "unlink-before-flush",
         about: "files are deleted before the index without them is flushed",
         workload: "churn",
-        only: "burst,kill,power-cut,gc",
+        // A kill loses the unflushed index. Power cuts take longer, and a purge would flush it.
+        only: "kill,gc",
         kvd: SMALL,
         rate: 1000,
     },
