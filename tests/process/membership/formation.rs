@@ -1,7 +1,7 @@
 //! Goal: empty members create no cluster while its data exists, and each new cluster has its own id.
 //! Method: each test deletes the data directories of all initial members, and starts them again.
 
-use nezha_jepsen::cluster::{Cluster, Node, block_on};
+use nezha_jepsen::cluster::{Cluster, Node, SERVING_PATIENCE, block_on, eventually};
 
 use crate::harness::membership::{wait_logged, wait_members, wipe};
 
@@ -30,6 +30,13 @@ fn an_added_member_prevents_a_new_cluster() {
             .unwrap();
         cluster.nodes[added].start();
         cluster.wait_caught_up().await;
+        // An empty n2 counts the call of the learner only if the learner has recorded its address.
+        eventually("a record of n2", SERVING_PATIENCE, || async {
+            let records = std::fs::read(cluster.nodes[added].dir.join("PEERS")).unwrap_or_default();
+            let is_recorded = String::from_utf8_lossy(&records).contains(&cluster.nodes[1].peer);
+            is_recorded.then_some(()).ok_or(String::new())
+        })
+        .await;
         let (first_id, caller) = (cluster_id(&cluster, 0).await, cluster.nodes[added].peer.clone());
         (0..2).for_each(|i| wipe(&mut cluster.nodes[i]));
         cluster.nodes[1].start();
