@@ -14,7 +14,7 @@ use futures::stream::FuturesUnordered;
 use nezha_api::peer::{ProbeLeaderResponse, TransferLeaderRequest};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::client::NetworkFactory;
 use super::local_state::LocalState;
@@ -26,8 +26,9 @@ use crate::types::{NodeId, StoredMembership, Vote, is_quorum};
 /// Pause after the first attempt; doubles after each further one. A process that ends may close its
 /// connections before its port.
 const FIRST_PAUSE: Duration = Duration::from_millis(2);
-/// Wait for further voters after a majority has responded, so that all followers choose the same successor.
-const GRACE: Duration = Duration::from_millis(20);
+/// After a majority has responded, a follower waits for the other voters for the lease divided by this
+/// number. All followers must choose the same successor: a second one can depose the first and still lose.
+const GRACE_DIVISOR: u32 = 4;
 
 /// Detects the end of the leader's process. Cheap to clone.
 #[derive(Clone)]
@@ -41,10 +42,9 @@ impl LeaderProbe {
     /// Runs until the runtime ends.
     pub(crate) async fn run(self) {
         let identity = self.network.identity();
-        let lease = Duration::from_millis(self.raft.config().election_timeout_max);
         loop {
             identity.append_stream_ended.notified().await;
-            let (leader, until) = (self.vote(), Instant::now() + lease);
+            let (leader, until) = (self.vote(), Instant::now() + self.lease());
             let attempts = async {
                 let mut pause = FIRST_PAUSE;
                 while self.vote() == leader && !identity.has_append_stream() && !self.replace(leader).await {
@@ -55,6 +55,10 @@ impl LeaderProbe {
             // After the lease, a normal election follows.
             let _ = timeout_at(until, attempts).await;
         }
+    }
+
+    fn lease(&self) -> Duration {
+        Duration::from_millis(self.raft.config().election_timeout_max)
     }
 
     fn vote(&self) -> Vote {
@@ -106,21 +110,28 @@ impl LeaderProbe {
                 .map(|(id, node)| async move { (*id, self.network.probe_leader(*id, node, &leader).await) }),
         );
         let mut refused = BTreeMap::from([(me, own)]);
-        let mut until = None;
+        let (mut until, mut is_unanimous) = (None, true);
         loop {
             if is_quorum(&membership, |id| refused.contains_key(&id)) {
-                until.get_or_insert_with(|| Instant::now() + GRACE);
+                until.get_or_insert_with(|| Instant::now() + self.lease() / GRACE_DIVISOR);
             }
             let next = match until {
                 Some(until) => timeout_at(until, responses.next()).await.unwrap_or_default(),
                 None => responses.next().await,
             };
             let Some((id, response)) = next else { break };
-            refused.extend(
-                response
-                    .filter(|response| response.is_refused)
-                    .map(|response| (id, response)),
-            );
+            match response {
+                Some(response) if response.is_refused => _ = refused.insert(id, response),
+                Some(_) => is_unanimous = false,
+                None => {}
+            }
+        }
+        // A voter that disagrees may already be the successor, whose election needs some time.
+        if let Some(until) = until.filter(|_| !is_unanimous) {
+            sleep_until(until).await;
+        }
+        if self.vote() != leader {
+            return false;
         }
         let Some(to) = choose(&membership, &refused).or(planted!("depose-alone").then_some(me)) else {
             return false;
