@@ -130,6 +130,8 @@ fn a_late_copy_is_refused_and_apply_ignores_ids() {
         }
 
         let revision = put(conns[follower].channel(), id).await.unwrap().mod_revision;
+        // A member that has not applied the write would request a fence, which refuses the second copy below.
+        cluster.wait_caught_up().await;
         for conn in &conns {
             assert_eq!(
                 resolve(conn.channel(), (id, after)).await.unwrap(),
