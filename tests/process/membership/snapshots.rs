@@ -118,7 +118,6 @@ fn a_transfer_resumes_after_a_network_partition() {
             let (leader, away) = one_needs_a_snapshot(&mut cluster, seed, VALUES).await;
             cluster.start_all();
             some_is_staged(&cluster, away).await;
-            let starts = count(&cluster, away, "receiving a snapshot");
             network.cut_all(&network.links_of(away)).unwrap();
             // The snapshot does not contain these writes. The leader must keep their log entries, because the
             // receiver needs them next.
@@ -140,7 +139,7 @@ fn a_transfer_resumes_after_a_network_partition() {
             assert!(count(&cluster, leader, "resumed snapshot transfer") >= 1);
             assert_eq!(
                 count(&cluster, away, "receiving a snapshot"),
-                starts,
+                1,
                 "the transfer must not start again"
             );
             logged(&cluster, away, "installed a snapshot", 1).await;
