@@ -462,6 +462,10 @@ impl PeerService for PeerServer {
     ) -> Result<Response<Self::InstallSnapshotStream>, Status> {
         let from = self.identity.check(request.metadata())?;
         let snapshot_receiver = &self.running()?.snapshot_receiver;
+        // The sender rejects all responses until then, and would start a new transfer after each one.
+        if !self.identity.is_announced_to(from) {
+            return Err(Status::unavailable("this member has not announced its start yet"));
+        }
         let responses = snapshot_receiver
             .accept(from, Box::pin(request.into_inner()))
             .await?;
