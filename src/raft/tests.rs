@@ -46,6 +46,14 @@ impl crate::Applier for Store {
         Store::apply(self, entries, &context)
     }
 
+    fn try_apply(
+        &self,
+        entries: &[nezha_vlog::Entry],
+        context: nezha_store::ApplyContext<'_>,
+    ) -> Result<Vec<nezha_store::ApplyResult>, nezha_store::index::IndexError> {
+        Store::try_apply(self, entries, &context)
+    }
+
     fn publish_snapshot(&self) {}
 }
 use nezha_store::data_dir::DataDir;

@@ -57,7 +57,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval of HTTP/2 pings between members. Forwarded calls of clients wait until a lost leader is noticed.
 const PEER_PING_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Blocking threads for work other than scans and hashes: apply, log reads, point reads, administration.
+/// Blocking threads for work other than scans and hashes: large applies, log reads, point reads, and so on.
 const BLOCKING_THREADS_SPARE: usize = 512;
 /// Time after which an idle blocking thread ends. The allocator keeps megabytes for each thread. Idle threads
 /// receive work in turn, so with tokio's 10 s, a few calls per second would keep all threads of a past burst.

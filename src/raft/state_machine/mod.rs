@@ -32,6 +32,8 @@ use recent_writes::RecentWrites;
 /// openraft with this state machine.
 pub(crate) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 
+type BatchResult = Result<Vec<ApplyResult>, IndexError>;
+
 /// Maximum number of entries in a write batch. The log reader limits their bytes.
 const BATCH_ENTRIES: usize = 512;
 
@@ -63,6 +65,13 @@ pub trait Applier: Send + Sync {
     fn apply(
         &self,
         entries: Vec<nezha_vlog::Entry>,
+        context: ApplyContext<'_>,
+    ) -> Result<Vec<ApplyResult>, IndexError>;
+
+    /// Like [`Applier::apply`], with [`Store::try_apply`]. Never blocks.
+    fn try_apply(
+        &self,
+        entries: &[nezha_vlog::Entry],
         context: ApplyContext<'_>,
     ) -> Result<Vec<ApplyResult>, IndexError>;
 
@@ -222,7 +231,7 @@ async fn apply_batch(
     let responds = entries.iter().zip(&responders).zip(&kept);
     let responds = responds.filter(|((_, responder), kept)| responder.is_some() || kept.is_some());
     let responds = responds.map(|((entry, _), _)| entry.log_id.index).collect();
-    let results = apply_with_space(machine, entries, responds).await?;
+    let results = apply_entries(machine, entries, responds).await?;
     for (kept, result) in kept.into_iter().zip(&results) {
         if let (Some((tag, user_id)), Ok(result)) = (kept, result) {
             machine.recent_writes.insert(tag, user_id, result);
@@ -237,51 +246,70 @@ async fn apply_batch(
     Ok(())
 }
 
-/// Applies a batch. Waits for disk space first if the index might have to write files. `responds` has the
-/// ascending log indexes whose results this member needs.
+/// Applies a batch: in this task if that needs no disk, because a change of threads costs more than a small
+/// batch. `responds` has the ascending log indexes whose results this member needs.
+async fn apply_entries(
+    machine: &StateMachine,
+    entries: Vec<nezha_vlog::Entry>,
+    responds: Arc<[u64]>,
+) -> io::Result<Vec<ApplyResult>> {
+    let store = &machine.store;
+    let applied = match timed(&responds, |context| machine.applier.try_apply(&entries, context)) {
+        Err(IndexError::WouldBlock) => apply_with_space(machine, entries, responds).await?,
+        applied => applied,
+    };
+    match applied {
+        Err(error @ (IndexError::UnsupportedLevel(_) | IndexError::UnknownRequest { .. })) => {
+            stop_unsupported(store.executor(), &error);
+            Err(io::Error::other(error))
+        }
+        Err(error @ IndexError::Corruption { .. }) => {
+            let (text, marks) = (error.to_string(), store.marks());
+            let _ = store.fatal_cause.set(FatalCause::Corruption);
+            let _ = store
+                .executor()
+                .spawn_blocking(move || marks.record_other(&error.into()))
+                .await;
+            Err(io::Error::other(text))
+        }
+        results => results.map_err(|error| fatal(store, error.into())),
+    }
+}
+
+/// Applies a batch on a blocking thread. Waits for disk space first if the index might have to write files.
 async fn apply_with_space(
     StateMachine { store, applier, .. }: &StateMachine,
     mut entries: Vec<nezha_vlog::Entry>,
     responds: Arc<[u64]>,
-) -> io::Result<Vec<ApplyResult>> {
+) -> io::Result<BatchResult> {
     let mut wait = SpaceRetry::new(store, "apply");
     loop {
         let (checked, applier, responds) = (store.clone(), applier.clone(), responds.clone());
         let applied = store
             .executor()
             .spawn_blocking(move || match checked.index().check_space() {
-                Ok(()) => {
-                    let _timer = APPLY_SECONDS.start_timer();
-                    let context = ApplyContext {
-                        max_node_id: &max_node_id,
-                        responds: &|index| responds.binary_search(&index).is_ok(),
-                        on_changes: None,
-                    };
-                    Ok(applier.apply(entries, context))
-                }
+                Ok(()) => Ok(timed(&responds, |context| applier.apply(entries, context))),
                 Err(error) => Err((entries, error)),
             });
         match applied.await.map_err(io::Error::other)? {
-            Ok(Err(error @ (IndexError::UnsupportedLevel(_) | IndexError::UnknownRequest { .. }))) => {
-                stop_unsupported(store.executor(), &error);
-                return Err(io::Error::other(error));
-            }
-            Ok(Err(error @ IndexError::Corruption { .. })) => {
-                let (text, marks) = (error.to_string(), store.marks());
-                let _ = store.fatal_cause.set(FatalCause::Corruption);
-                let _ = store
-                    .executor()
-                    .spawn_blocking(move || marks.record_other(&error.into()))
-                    .await;
-                return Err(io::Error::other(text));
-            }
-            Ok(outcomes) => return outcomes.map_err(|error| fatal(store, error.into())),
+            Ok(applied) => return Ok(applied),
             Err((unapplied, error)) => {
                 wait.pause(error.into()).await?;
                 entries = unapplied;
             }
         }
     }
+}
+
+/// Calls `apply` with its context, and records the duration of a success.
+fn timed(responds: &[u64], apply: impl FnOnce(ApplyContext<'_>) -> BatchResult) -> BatchResult {
+    let started = Instant::now();
+    let applied = apply(ApplyContext {
+        max_node_id: &max_node_id,
+        responds: &|index| responds.binary_search(&index).is_ok(),
+        on_changes: None,
+    });
+    applied.inspect(|_| APPLY_SECONDS.observe(started.elapsed().as_secs_f64()))
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {

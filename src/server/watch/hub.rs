@@ -27,12 +27,15 @@ const VALUE_READERS_MAX: usize = 8;
 const HISTORY_READERS_MAX: usize = 4;
 /// Number of changes, ranges or watchers after which apply passes a lock to the tasks that wait for it.
 const LOCKED_STEPS_MAX: usize = 256;
+/// Maximum number of waiting watchers with which apply may run on an async worker.
+const WORKER_WATCHERS_MAX: usize = 1024;
 
 /// Identifies a watcher: its group, and a unique number.
 pub(super) type WatcherId = (u64, u64);
 /// A revision, and the watches that have no earlier event since they have subscribed.
 pub(super) type Notification = (u64, BTreeSet<WatchId>);
-type Subscriptions = RangeIndex<BTreeMap<WatcherId, BTreeSet<WatchId>>>;
+type Watchers = BTreeMap<WatcherId, BTreeSet<WatchId>>;
+type Subscriptions = RangeIndex<Watchers>;
 
 /// Connects apply with the watchers of one member.
 pub struct Hub {
@@ -57,6 +60,8 @@ struct Registry {
     /// By `no_puts` and `no_deletes`. The first event ends a subscription, so a watch that is behind costs
     /// apply nothing.
     subscriptions: [[Subscriptions; 2]; 2],
+    /// Number of pairs of a range and a watcher in `subscriptions`.
+    subscribed: usize,
     inboxes: HashMap<WatcherId, Inbox>,
     /// [`Inbox::wake_at`] of all watchers.
     wakeups: BTreeSet<(u64, WatcherId)>,
@@ -75,8 +80,21 @@ struct Inbox {
 }
 
 impl Registry {
-    fn subscriptions_of(&mut self, watch: &Watch) -> &mut Subscriptions {
-        &mut self.subscriptions[usize::from(watch.no_puts)][usize::from(watch.no_deletes)]
+    /// Returns the number of watchers that one apply could have to notify.
+    fn waiting_watchers(&self) -> usize {
+        self.subscribed + self.wakeups.len()
+    }
+
+    /// Changes the subscriptions with the range and the filter of `watch`.
+    fn update(&mut self, watch: &Watch, change: impl Fn(&mut Watchers)) {
+        let subscriptions =
+            &mut self.subscriptions[usize::from(watch.no_puts)][usize::from(watch.no_deletes)];
+        subscriptions.update(&watch.range, |watchers| {
+            self.subscribed -= watchers.len();
+            change(watchers);
+            self.subscribed += watchers.len();
+            !watchers.is_empty()
+        });
     }
 
     fn wake_at(&mut self, watcher: WatcherId, revision: u64) -> Option<&mut Inbox> {
@@ -114,6 +132,7 @@ fn notify(
             std::mem::swap(subscribed, &mut watchers);
             false
         });
+        registry.subscribed -= watchers.len();
         for (watcher, watches) in watchers {
             if let Some(inbox) = registry.wake_at(watcher, publishing) {
                 inbox.notifications.push_back((revision, watches));
@@ -156,23 +175,18 @@ impl Hub {
 
 impl Applier for Hub {
     fn apply(&self, entries: Vec<Entry>, context: ApplyContext<'_>) -> Result<Vec<ApplyResult>, IndexError> {
-        let store = &self.store;
-        let origin = EventFiles::of(&store.super_version());
-        let has_watchers = {
-            let registry = self.registry.lock();
-            self.is_skipping_changes.send_replace(registry.inboxes.is_empty());
-            !registry.inboxes.is_empty()
-        };
-        let changes = RefCell::new(Vec::new());
-        let collect = |list| changes.borrow_mut().extend(list);
-        let context = ApplyContext {
-            on_changes: has_watchers.then_some(&collect),
-            ..context
-        };
-        let results = store.apply(entries, &context)?;
-        self.publish(changes.into_inner(), &origin, store.index().revision());
-        self.is_skipping_changes.send_replace(false);
-        Ok(results)
+        self.apply_and_publish(context, |context| self.store.apply(entries, context))
+    }
+
+    fn try_apply(
+        &self,
+        entries: &[Entry],
+        context: ApplyContext<'_>,
+    ) -> Result<Vec<ApplyResult>, IndexError> {
+        if self.registry.lock().waiting_watchers() > WORKER_WATCHERS_MAX {
+            return Err(IndexError::WouldBlock);
+        }
+        self.apply_and_publish(context, |context| self.store.try_apply(entries, context))
     }
 
     /// All watches read these revisions from the history.
@@ -184,6 +198,30 @@ impl Applier for Hub {
 }
 
 impl Hub {
+    fn apply_and_publish(
+        &self,
+        context: ApplyContext<'_>,
+        apply: impl FnOnce(&ApplyContext<'_>) -> Result<Vec<ApplyResult>, IndexError>,
+    ) -> Result<Vec<ApplyResult>, IndexError> {
+        let origin = EventFiles::of(&self.store.super_version());
+        let has_watchers = {
+            let registry = self.registry.lock();
+            self.is_skipping_changes.send_replace(registry.inboxes.is_empty());
+            !registry.inboxes.is_empty()
+        };
+        let changes = RefCell::new(Vec::new());
+        let collect = |list| changes.borrow_mut().extend(list);
+        let results = apply(&ApplyContext {
+            on_changes: has_watchers.then_some(&collect),
+            ..context
+        });
+        if results.is_ok() {
+            self.publish(changes.into_inner(), &origin, self.store.index().revision());
+        }
+        self.is_skipping_changes.send_replace(false);
+        results
+    }
+
     /// Publishes the revisions up to `revision`. Unless `changes` has all of them, every watch searches the
     /// history.
     pub(super) fn publish(&self, changes: Vec<Change>, origin: &EventFiles, revision: u64) {
@@ -254,22 +292,19 @@ impl Hub {
     /// Requests one notification, for the first event of `watch` after the returned revision.
     pub(super) fn subscribe(&self, watcher: WatcherId, id: WatchId, watch: &Watch) -> u64 {
         let mut registry = self.registry.lock();
-        registry.subscriptions_of(watch).update(&watch.range, |watchers| {
+        registry.update(watch, |watchers| {
             watchers.entry(watcher).or_default().insert(id);
-            true
         });
         registry.publishing
     }
 
     /// Ends a subscription, if it exists. The watcher may still receive its notification.
     pub(super) fn unsubscribe(&self, watcher: WatcherId, id: WatchId, watch: &Watch) {
-        let mut registry = self.registry.lock();
-        registry.subscriptions_of(watch).update(&watch.range, |watchers| {
+        self.registry.lock().update(watch, |watchers| {
             let watches = watchers.get_mut(&watcher);
             if watches.is_some_and(|watches| watches.remove(&id) && watches.is_empty()) {
                 watchers.remove(&watcher);
             }
-            !watchers.is_empty()
         });
     }
 

@@ -195,7 +195,9 @@ impl Fixture {
         while let entries = self.unapplied()
             && !entries.is_empty()
         {
-            self.hub.apply(entries, ApplyContext::default()).unwrap();
+            if self.hub.try_apply(&entries, ApplyContext::default()).is_err() {
+                self.hub.apply(entries, ApplyContext::default()).unwrap();
+            }
         }
     }
 

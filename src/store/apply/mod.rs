@@ -23,7 +23,7 @@ use nezha_vlog::{Command, Entry, Payload, RecordRef};
 use parking_lot::MutexGuard;
 
 use super::command::{self, DecodedCommand};
-use super::index::{Index, IndexError, feature_level};
+use super::index::{Index, IndexError, MemoryOnly, feature_level};
 use super::system::auth::{self, Auth, Caller};
 use super::system::{Alarms, Backups, ImportState, alarm, backup, lease};
 use super::txn::{CommandError, CommandResult, RangeRead, Refusal, TxnResult};
@@ -34,6 +34,9 @@ pub use change::Change;
 pub(crate) use change::account;
 pub use relocate::Relocation;
 use txn::TxnApplier;
+
+/// Maximum size of the commands of [`Store::try_apply`] with their inline values, in bytes: about 100 puts.
+const SMALL_BATCH_BYTES: u64 = 16 << 10;
 
 /// Result of applying an entry, or why it has changed nothing.
 pub type ApplyResult = Result<CommandResult, Refusal>;
@@ -121,6 +124,50 @@ impl Store {
             self.alarms.store(Arc::new(Alarms::read(super_version.index())?));
         }
         Ok(results)
+    }
+
+    /// Like [`Store::apply`] for a few transactions on single keys, but never blocks.
+    ///
+    /// Errors: also `WouldBlock`, which has applied nothing.
+    pub fn try_apply(
+        &self,
+        entries: &[Entry],
+        context: &ApplyContext<'_>,
+    ) -> Result<Vec<ApplyResult>, IndexError> {
+        let bytes = entries.iter().map(|entry| match &entry.payload {
+            Payload::Command(command) => command.size(),
+            _ => 0,
+        });
+        let is_small = !entries.is_empty() && bytes.sum::<u64>() <= SMALL_BATCH_BYTES;
+        let commits = is_small.then(|| self.commits.try_lock()).flatten();
+        let _commits = commits.ok_or(IndexError::WouldBlock)?;
+        let super_version = self.super_version();
+        let memory = super_version.index().nonblocking();
+        let memory = memory.filter(|_| self.apply_barrier.next().is_none());
+        let index = MemoryOnly(memory.ok_or(IndexError::WouldBlock)?);
+        let requests = decode(entries)?;
+        let is_simple = |(entry, request): (&Entry, &Option<DecodedCommand>)| match request
+            .as_ref()
+            .map(|(_, request)| &**request)
+        {
+            Some(Request::Txn(txn)) => {
+                !txn::reads_committed_index(txn, &|| (context.responds)(entry.log_id.index))
+            }
+            _ => false,
+        };
+        if !entries.iter().zip(&requests).all(is_simple) {
+            return Err(IndexError::WouldBlock);
+        }
+        let pin = |result: &mut CommandResult| pin_for_response(&super_version, result);
+        apply_batch(
+            &index,
+            &self.auth,
+            self.is_importing(),
+            entries,
+            &requests,
+            context,
+            pin,
+        )
     }
 
     pub(super) fn commits(&self) -> MutexGuard<'_, ()> {

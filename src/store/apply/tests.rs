@@ -5,6 +5,7 @@
 
 mod changes;
 mod limits;
+mod nonblocking;
 
 use std::cell::RefCell;
 use std::sync::Arc;

@@ -11,7 +11,8 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::live_bytes::LiveBytes;
 use super::{
-    AppliedState, BucketSegment, Index, IndexEntry, IndexError, IndexView, RowVisitor, ScanRange, WriteSet,
+    AppliedState, BucketSegment, Index, IndexEntry, IndexError, IndexView, NonBlockingIndex, RowVisitor,
+    ScanRange, WriteSet,
 };
 
 /// An ordered map in memory. Clones share it.
@@ -171,6 +172,24 @@ impl MapIndex {
     }
 }
 
+impl NonBlockingIndex for MapIndex {
+    fn get_nonblocking(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError> {
+        self.get(key)
+    }
+
+    fn system_row_nonblocking(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError> {
+        self.system_row(key)
+    }
+
+    /// Fails for every third revision, so that tests also repeat an apply that has almost finished.
+    fn commit_nonblocking(&self, set: WriteSet) -> Result<(), IndexError> {
+        if set.state.revision.is_multiple_of(3) {
+            return Err(IndexError::WouldBlock);
+        }
+        self.commit(set)
+    }
+}
+
 impl Index for MapIndex {
     fn get(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError> {
         Ok(self.lock().current.entries.get(key).cloned())
@@ -184,6 +203,10 @@ impl Index for MapIndex {
         let inner = self.lock();
         let entry = inner.current.entries.get(key).cloned();
         Ok(Some((inner.current.state.revision, entry)))
+    }
+
+    fn nonblocking(&self) -> Option<&dyn NonBlockingIndex> {
+        Some(self)
     }
 
     fn multi_get(&self, keys: &[Bytes]) -> Result<Vec<Option<IndexEntry>>, IndexError> {

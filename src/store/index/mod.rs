@@ -14,6 +14,7 @@ mod history_clock;
 mod history_state;
 mod live_bytes;
 mod map;
+mod nonblocking;
 mod rocks;
 #[cfg(test)]
 mod tests;
@@ -35,6 +36,8 @@ pub(super) use format::encode_varint;
 pub use format::{decode_entry, put_entry};
 pub use history_state::{Bucket, BucketSegment, HistoryState, HistoryWrites};
 pub use map::MapIndex;
+pub(crate) use nonblocking::MemoryOnly;
+pub use nonblocking::NonBlockingIndex;
 pub use rocks::{RocksIndex, RocksOptions, block_cache};
 
 /// Maximum key size in bytes.
@@ -295,7 +298,7 @@ pub enum ScanItem {
 }
 
 /// Error of an index. All of them are fatal for the node, except `Canceled` and `Corruption` on a read, which
-/// fail only that read.
+/// fail only that read, and `WouldBlock`.
 #[derive(Debug, thiserror::Error)]
 pub enum IndexError {
     /// The engine failed.
@@ -372,6 +375,9 @@ pub enum IndexError {
     /// The caller of a read no longer waits for it.
     #[error("the read was canceled")]
     Canceled,
+    /// A call that must not block has changed nothing. The caller repeats it on a blocking thread.
+    #[error("the call would block")]
+    WouldBlock,
     /// An entry to apply does not follow the last applied one.
     #[error("entry out of order: {got} after applied {applied}")]
     OutOfOrder {
@@ -428,9 +434,9 @@ pub trait IndexView: Send + Sync {
 
 /// An index engine.
 ///
-/// Blocking: every call except `try_get`, `try_get_at_revision`, `state`, `revision`, `live_bytes`,
-/// `history_value_bytes`, `flushed` and `flushed_live_bytes` may read or write files. Calls of `commit` must
-/// not run concurrently; all other methods may be called from any thread.
+/// Blocking: every call except `try_get`, `try_get_at_revision`, `nonblocking`, `state`, `revision`,
+/// `live_bytes`, `history_value_bytes`, `flushed` and `flushed_live_bytes` may read or write files. Calls of
+/// `commit` must not run concurrently; all other methods may be called from any thread.
 pub trait Index: Send + Sync {
     /// Returns the entry of `key`.
     ///
@@ -445,6 +451,12 @@ pub trait Index: Send + Sync {
     /// Never blocks: `None` if the entry is not in memory or if a commit is running. Use [`Index::view`]
     /// then.
     fn try_get_at_revision(&self, key: &[u8]) -> Result<Option<(u64, Option<IndexEntry>)>, IndexError>;
+
+    /// Returns the calls that never block; `None` if the engine has none, or if [`Index::check_space`] must
+    /// precede the next commit.
+    fn nonblocking(&self) -> Option<&dyn NonBlockingIndex> {
+        None
+    }
 
     /// Returns the entries of `keys`, in their order.
     fn multi_get(&self, keys: &[Bytes]) -> Result<Vec<Option<IndexEntry>>, IndexError>;

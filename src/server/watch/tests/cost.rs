@@ -205,3 +205,38 @@ async fn a_watch_does_not_read_the_changes_that_its_filter_omits() {
     assert_eq!(seeks, [(next, KeyRange::new(b"a", b""))]);
     fixture.watch([puts]).await.catch_up(&fixture).await;
 }
+
+#[test]
+fn many_subscriptions_are_not_notified_on_an_async_worker() {
+    let mut fixture = Fixture::new(1 << 20, 1 << 20);
+    let (hub, watch) = (fixture.hub.clone(), watch("k", "", 0));
+    let watchers = Vec::from_iter((0..2000).map(|group| hub.open(group, Arc::default())));
+    // The simulated index refuses every third revision.
+    let mut is_applied_in_task = |key| {
+        let attempts = (0..3).map(|_| {
+            fixture.write([put(key, "")]);
+            let is_applied = hub
+                .try_apply(&fixture.unapplied(), ApplyContext::default())
+                .is_ok();
+            fixture.apply();
+            is_applied
+        });
+        attempts.filter(|is_applied| *is_applied).count() > 0
+    };
+    let subscribe = || {
+        watchers
+            .iter()
+            .for_each(|watcher| _ = hub.subscribe(*watcher, 1, &watch))
+    };
+    subscribe();
+    assert!(!is_applied_in_task("other"));
+    watchers
+        .iter()
+        .for_each(|watcher| hub.unsubscribe(*watcher, 1, &watch));
+    assert!(is_applied_in_task("other"));
+    subscribe();
+    assert!(
+        is_applied_in_task("k"),
+        "the first event has ended the subscriptions"
+    );
+}

@@ -9,6 +9,7 @@ mod errors;
 pub(super) mod options;
 mod verify;
 mod view;
+mod write;
 
 pub use options::{RocksOptions, block_cache};
 
@@ -22,12 +23,14 @@ use nezha_vlog::{LogId, SegmentId};
 use parking_lot::{Mutex, MutexGuard};
 use rocksdb::{
     ColumnFamilyDescriptor, DB, ErrorKind, FlushOptions, IteratorMode, ReadOptions, ReadTier, WriteBatch,
-    WriteOptions,
 };
 
 use super::format::{self, DecodeError};
 use super::live_bytes::LiveBytes;
-use super::{AppliedState, BucketSegment, CacheStats, Index, IndexEntry, IndexError, IndexView, WriteSet};
+use super::{
+    AppliedState, BucketSegment, CacheStats, Index, IndexEntry, IndexError, IndexView, NonBlockingIndex,
+    WriteSet,
+};
 
 use crate::index::feature_level;
 use errors::{decode_error, engine_error};
@@ -100,11 +103,9 @@ impl RocksIndex {
         let content = check_format(&db, dir)?;
         let index = RocksIndex::load(db, dir, flush_bytes)?;
         if content == Content::Empty {
-            index.write("create", {
-                let mut batch = WriteBatch::default();
-                batch.put(format::KEY_FORMAT, format::encode_format());
-                batch
-            })?;
+            let mut batch = WriteBatch::default();
+            batch.put(format::KEY_FORMAT, format::encode_format());
+            index.write("create", batch, true)?;
         }
         Ok(index)
     }
@@ -158,12 +159,18 @@ impl RocksIndex {
         })
     }
 
-    fn write(&self, op: &'static str, batch: WriteBatch) -> Result<(), IndexError> {
-        let mut options = WriteOptions::default();
-        options.disable_wal(true);
-        self.db
-            .write_opt(batch, &options)
-            .map_err(|e| engine_error(op, &self.dir, &e))
+    /// Converts an error. RocksDB returns `Incomplete` from a call that must not block, but would have to.
+    fn error(&self, op: &'static str, error: &rocksdb::Error, may_block: bool) -> IndexError {
+        if !may_block && error.kind() == ErrorKind::Incomplete {
+            IndexError::WouldBlock
+        } else {
+            engine_error(op, &self.dir, error)
+        }
+    }
+
+    /// The memtables grow by the committed bytes and a small overhead per entry, so a rare check suffices.
+    fn is_space_check_due(&self) -> bool {
+        self.unchecked_bytes.load(Ordering::Relaxed) >= self.flush_bytes / 8
     }
 
     /// Checks that the disk has space for a flush.
@@ -233,6 +240,25 @@ fn check_format(db: &DB, dir: &Path) -> Result<Content, IndexError> {
     }
 }
 
+impl NonBlockingIndex for RocksIndex {
+    fn get_nonblocking(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError> {
+        let found = self.db.get_pinned_opt(format::user_key(key), &self.in_memory);
+        let found = found.map_err(|error| self.error("get", &error, false))?;
+        found.map(|bytes| decode_entry(&self.dir, &bytes)).transpose()
+    }
+
+    fn system_row_nonblocking(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError> {
+        let found = self.db.get_opt(format::system_key(key), &self.in_memory);
+        Ok(found
+            .map_err(|error| self.error("get", &error, false))?
+            .map(Bytes::from))
+    }
+
+    fn commit_nonblocking(&self, set: WriteSet) -> Result<(), IndexError> {
+        self.write_set(set, false)
+    }
+}
+
 impl Index for RocksIndex {
     fn get(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError> {
         let found = self
@@ -244,16 +270,12 @@ impl Index for RocksIndex {
 
     fn try_get(&self, key: &[u8]) -> Result<Option<Option<IndexEntry>>, IndexError> {
         self.reads.fetch_add(1, Ordering::Relaxed);
-        match self.db.get_pinned_opt(format::user_key(key), &self.in_memory) {
-            Ok(found) => found
-                .map(|bytes| decode_entry(&self.dir, &bytes))
-                .transpose()
-                .map(Some),
-            Err(error) if error.kind() == ErrorKind::Incomplete => {
+        match self.get_nonblocking(key) {
+            Err(IndexError::WouldBlock) => {
                 self.misses.fetch_add(1, Ordering::Relaxed);
                 Ok(None)
             }
-            Err(error) => Err(engine_error("get", &self.dir, &error)),
+            found => found.map(Some),
         }
     }
 
@@ -265,6 +287,10 @@ impl Index for RocksIndex {
         // `commit` sets this before it writes: if it is unchanged, the entry is not newer than `revision`.
         let is_current = self.committing_revision.load(Ordering::SeqCst) == revision;
         Ok(is_current.then_some((revision, entry)))
+    }
+
+    fn nonblocking(&self) -> Option<&dyn NonBlockingIndex> {
+        (!self.is_space_check_due()).then_some(self)
     }
 
     fn multi_get(&self, keys: &[Bytes]) -> Result<Vec<Option<IndexEntry>>, IndexError> {
@@ -320,15 +346,16 @@ impl Index for RocksIndex {
     }
 
     fn check_space(&self) -> Result<(), IndexError> {
-        // The memtables grow by the committed bytes and a small overhead per entry, so check them only once
-        // in a while.
-        if self.unchecked_bytes.load(Ordering::Relaxed) < self.flush_bytes / 8 {
+        if !self.is_space_check_due() {
             return Ok(());
         }
+        let mut unchecked = 0;
         if self.memtable_bytes()? > self.flush_bytes / 4 * 3 {
-            return self.check_flush_space();
+            self.check_flush_space()?;
+            // A flush may start soon. The next check follows well within `FLUSH_MARGIN_BYTES`.
+            unchecked = self.flush_bytes / 8 - (self.flush_bytes / 512).min(FLUSH_MARGIN_BYTES / 8);
         }
-        self.unchecked_bytes.store(0, Ordering::Relaxed);
+        self.unchecked_bytes.store(unchecked, Ordering::Relaxed);
         Ok(())
     }
 
@@ -342,56 +369,7 @@ impl Index for RocksIndex {
     }
 
     fn commit(&self, set: WriteSet) -> Result<(), IndexError> {
-        let mut batch = WriteBatch::default();
-        for (key, entry) in &set.entries {
-            match entry {
-                Some(entry) => batch.put(format::user_key(key), format::encode_entry(entry)),
-                None => batch.delete(format::user_key(key)),
-            }
-        }
-        for (key, value) in &set.system {
-            match value {
-                Some(value) => batch.put(format::system_key(key), value),
-                None => batch.delete(format::system_key(key)),
-            }
-        }
-        for (bucket, key, value) in &set.history.rows {
-            batch.put(format::history_key(*bucket, key), value);
-        }
-        let dropped = &set.history.dropped;
-        if !dropped.is_empty() {
-            // A range tombstone is atomic with the rest of the batch, and does not affect older RocksDB
-            // snapshots.
-            batch.delete_range(
-                format::history_key(dropped.start, b""),
-                format::history_key(dropped.end, b""),
-            );
-        }
-        // Commits do not run concurrently, so these values stay valid until the write ends. The write holds
-        // no lock, because readers need the state.
-        let inner = self.lock();
-        let live = inner.live.after(&set.live_delta);
-        let history_value_bytes = inner.history_value_bytes.after(&set.history.value_delta);
-        let membership_log_id = inner.state.membership_log_id;
-        drop(inner);
-        put_live_bytes(&mut batch, &live, format::live_key);
-        put_live_bytes(&mut batch, &history_value_bytes, format::history_bytes_key);
-        batch.put(format::KEY_STATE, format::encode_state(&set.state));
-        if membership_log_id != set.state.membership_log_id {
-            batch.put(format::KEY_MEMBERSHIP, format::encode_membership(&set.state));
-        }
-        self.unchecked_bytes
-            .fetch_add(batch.size_in_bytes() as u64, Ordering::Relaxed);
-        let revision = set.state.revision;
-        self.committing_revision.store(revision, Ordering::SeqCst);
-        self.write("commit", batch)?;
-        self.committed_revision.store(revision, Ordering::SeqCst);
-        let mut inner = self.lock();
-        inner.live.set(live);
-        inner.history_value_bytes.set(history_value_bytes);
-        inner.state = set.state;
-        inner.commits += 1;
-        Ok(())
+        self.write_set(set, true)
     }
 
     fn view(&self) -> Result<Box<dyn IndexView + '_>, IndexError> {
@@ -457,15 +435,6 @@ fn read_live_bytes<K: Copy + Ord + Debug>(
         decode(&key, &value).map_err(|e| decode_error(dir, e))
     });
     Ok(LiveBytes::new(records.collect::<Result<_, _>>()?))
-}
-
-fn put_live_bytes<K: Copy>(batch: &mut WriteBatch, changed: &[(K, u64)], key: fn(K) -> Vec<u8>) {
-    for &(of, bytes) in changed {
-        match bytes {
-            0 => batch.delete(key(of)),
-            _ => batch.put(key(of), bytes.to_le_bytes()),
-        }
-    }
 }
 
 fn read_state(

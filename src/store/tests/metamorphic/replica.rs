@@ -224,7 +224,16 @@ impl<'a> Replica<'a> {
             max_node_id: &max_node_id,
             ..ApplyContext::default()
         };
-        let results = self.node.store.apply(metas, &context)?;
+        let attempt = self
+            .rng
+            .random_bool(0.5)
+            .then(|| self.node.store.try_apply(&metas, &context));
+        let results = match attempt {
+            None | Some(Err(crate::index::IndexError::WouldBlock)) => {
+                self.node.store.apply(metas, &context)?
+            }
+            Some(results) => results?,
+        };
         for (index, result) in (from..=to).zip(&results) {
             if let Some(expected) = self.sequence.result(index) {
                 assert_eq!(
