@@ -241,13 +241,19 @@ impl PeerClient {
                 Ordering::Relaxed,
             );
         });
-        let input = Box::pin(self.network.commit_delay.clone().delay(self.target, input));
+        let input = Box::pin(
+            self.network
+                .commit_delay
+                .clone()
+                .delay(self.target, input, inflights.clone()),
+        );
         let outbound = stream::unfold((input, inflights.clone()), move |(mut input, inflights)| {
             let (purge_limit, contact) = (purge_limit.clone(), contact.clone());
             async move {
                 inflights.wait_for_capacity().await;
                 let request = input.next().await?;
-                inflights.add(request.entries.iter().map(entry_bytes).sum::<u64>() + 64);
+                let bytes = request.entries.iter().map(entry_bytes).sum::<u64>() + 64;
+                inflights.add(request.entries.len(), bytes);
                 Some((
                     append_to_peer(request, &purge_limit, &contact),
                     (input, inflights),

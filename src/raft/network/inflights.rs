@@ -1,9 +1,20 @@
-//! Flow control of replication: limits the bytes that are in flight to one peer.
+//! Flow control of replication: limits the bytes that are in flight to one peer, and batches entries.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+/// Longest time for which a batch of entries waits, from the previous request on.
+const BATCH_TIME: Duration = Duration::from_millis(1);
+/// A peer is near once it has responded within this time. Batches would only delay a distant one.
+const NEAR_ROUND_TRIP: Duration = Duration::from_millis(1);
+/// A batch waits only if at least this many entries are in flight: a few clients gain nothing from it.
+const BATCH_ENTRIES_MIN: usize = 4;
+/// A batch waits only if fewer bytes are in flight: the transfer of large entries should overlap with syncs.
+const BATCH_BYTES_MAX: u64 = 256 << 10;
 
 /// Requests that a peer has not responded to, in their order. One request is always allowed, whatever its
 /// size.
@@ -15,8 +26,27 @@ pub(crate) struct Inflights {
 
 #[derive(Default)]
 struct InflightQueue {
-    queue: VecDeque<u64>,
+    queue: VecDeque<Inflight>,
     bytes: u64,
+    entries: usize,
+    is_near: bool,
+}
+
+struct Inflight {
+    bytes: u64,
+    entries: usize,
+    sent: Instant,
+}
+
+impl InflightQueue {
+    /// Returns until when the next entries should wait for a response.
+    fn batch_deadline(&self) -> Option<Instant> {
+        let should_wait = self.is_near && self.entries >= BATCH_ENTRIES_MIN && self.bytes < BATCH_BYTES_MAX;
+        self.queue
+            .back()
+            .filter(|_| should_wait)
+            .map(|last| last.sent + BATCH_TIME)
+    }
 }
 
 impl Inflights {
@@ -40,20 +70,38 @@ impl Inflights {
         }
     }
 
+    /// Waits briefly while the peer syncs earlier entries. It would sync the next ones as one group anyway,
+    /// and one request for them costs less than several.
+    pub(crate) async fn wait_for_batch(&self) {
+        loop {
+            let freed = self.freed.notified();
+            let Some(deadline) = self.requests.lock().batch_deadline() else {
+                return;
+            };
+            if timeout_at(deadline, freed).await.is_err() {
+                return;
+            }
+        }
+    }
+
     /// Adds a request that is sent now.
-    pub(crate) fn add(&self, bytes: u64) {
+    pub(crate) fn add(&self, entries: usize, bytes: u64) {
+        let sent = Instant::now();
         let mut requests = self.requests.lock();
         requests.bytes += bytes;
-        requests.queue.push_back(bytes);
+        requests.entries += entries;
+        requests.queue.push_back(Inflight { bytes, entries, sent });
     }
 
     /// Removes the oldest request, which got its response. Returns false if there is none.
     pub(crate) fn free_oldest(&self) -> bool {
         let mut requests = self.requests.lock();
-        let Some(bytes) = requests.queue.pop_front() else {
+        let Some(oldest) = requests.queue.pop_front() else {
             return false;
         };
-        requests.bytes -= bytes;
+        requests.bytes -= oldest.bytes;
+        requests.entries -= oldest.entries;
+        requests.is_near = requests.is_near || oldest.sent.elapsed() <= NEAR_ROUND_TRIP;
         drop(requests);
         self.freed.notify_one();
         true
@@ -68,12 +116,37 @@ mod tests {
     async fn a_full_window_waits_for_a_response() {
         let inflights = Inflights::new(100);
         inflights.wait_for_capacity().await;
-        inflights.add(1000); // larger than the window: allowed if nothing is in flight
+        inflights.add(1, 1000); // larger than the window: allowed if nothing is in flight
         let waiting = inflights.wait_for_capacity();
         tokio::pin!(waiting);
         assert!(futures::poll!(waiting.as_mut()).is_pending());
         assert!(inflights.free_oldest());
         waiting.await;
         assert!(!inflights.free_oldest());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_many_small_entries_for_a_near_peer_wait_for_batch() {
+        let millis = Duration::from_millis;
+        for (round_trip, entries, bytes, waited) in [
+            (millis(0), 4, 1000, BATCH_TIME),
+            (millis(0), 3, 1000, millis(0)),
+            (millis(0), 4, 1 << 20, millis(0)),
+            (millis(10), 4, 1000, millis(0)),
+        ] {
+            let inflights = Inflights::new(8 << 20);
+            inflights.add(0, 64);
+            tokio::time::advance(round_trip).await;
+            inflights.free_oldest();
+            inflights.add(entries, bytes);
+            let started = Instant::now();
+            inflights.wait_for_batch().await;
+            assert_eq!(started.elapsed(), waited);
+
+            inflights.add(entries, bytes);
+            let started = Instant::now();
+            tokio::join!(biased; inflights.wait_for_batch(), async { while inflights.free_oldest() {} });
+            assert_eq!(started.elapsed(), millis(0), "the responses end the wait");
+        }
     }
 }

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
+use crate::network::inflights::Inflights;
 use crate::types::codec::entry_bytes;
 use crate::types::{NodeId, TypeConfig};
 
@@ -39,30 +40,44 @@ impl CommitDelay {
     }
 
     /// Delays each request of an append stream that has no entries, and omits it if another one follows.
+    /// Before that, waits for a batch of entries ([`Inflights::wait_for_batch`]).
+    /// An expedited commit ends both waits.
     pub(super) fn delay(
         self,
         member: NodeId,
         requests: impl Stream<Item = Request> + Unpin,
+        inflights: Arc<Inflights>,
     ) -> impl Stream<Item = Request> {
         let expedited = self.expedited.lock().entry(member).or_default().subscribe();
         // `sent`: the commit index of the previous request. The first one may be a probe, and never waits.
-        let start = (requests.peekable(), expedited, None);
-        stream::unfold(start, |(mut requests, mut expedited, sent)| async move {
-            let mut request = requests.next().await?;
-            let deadline = Instant::now() + DELAY;
-            while let Some(sent) = sent.filter(|_| request.entries.is_empty()) {
-                let next = tokio::select! {
+        let start = (requests.peekable(), expedited, inflights, None);
+        stream::unfold(
+            start,
+            |(mut requests, mut expedited, inflights, sent)| async move {
+                let started = Instant::now();
+                tokio::select! {
                     biased;
-                    next = std::pin::Pin::new(&mut requests).next_if(is_small) => next,
-                    _ = expedited.wait_for(|log_index| *log_index > sent) => None,
-                    () = sleep_until(deadline) => None,
-                };
-                let Some(next) = next else { break };
-                request = next;
-            }
-            let sent = request.leader_commit.map_or(0, |id| id.index);
-            Some((request, (requests, expedited, Some(sent))))
-        })
+                    () = inflights.wait_for_batch() => {}
+                    _ = expedited.wait_for(|log_index| Some(*log_index) > sent) => {}
+                }
+                // A commit may already have waited for the batch.
+                let delay = DELAY.saturating_sub(started.elapsed());
+                let mut request = requests.next().await?;
+                let deadline = Instant::now() + delay;
+                while let Some(sent) = sent.filter(|_| request.entries.is_empty()) {
+                    let next = tokio::select! {
+                        biased;
+                        next = std::pin::Pin::new(&mut requests).next_if(is_small) => next,
+                        _ = expedited.wait_for(|log_index| *log_index > sent) => None,
+                        () = sleep_until(deadline) => None,
+                    };
+                    let Some(next) = next else { break };
+                    request = next;
+                }
+                let sent = request.leader_commit.map_or(0, |id| id.index);
+                Some((request, (requests, expedited, inflights, Some(sent))))
+            },
+        )
     }
 }
 
@@ -99,7 +114,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_commit_waits_for_entries_unless_a_call_waits_for_it() {
         let (delay, (input, requests)) = (CommitDelay::default(), mpsc::unbounded());
-        let mut output = pin!(delay.clone().delay(2, requests));
+        let inflights = Arc::new(Inflights::new(u64::MAX));
+        let mut output = pin!(delay.clone().delay(2, requests, inflights.clone()));
         // Returns the commit index that is sent without a delay.
         let mut send = |request: Option<Request>| {
             request
@@ -135,8 +151,16 @@ mod tests {
         tokio::time::advance(DELAY / 2).await;
         assert_eq!(send(None), Some(11), "a second commit does not extend the delay");
 
-        assert_eq!(send(Some(request(100_000, 100_000, 12))), None);
-        input.close_channel();
+        inflights.add(0, 64);
+        inflights.free_oldest();
+        inflights.add(10, 1000);
+        assert_eq!(send(Some(request(100_000, 100_001, 12))), None, "a batch");
+        delay.expedite(2, 12);
         assert_eq!(send(None), Some(12));
+        inflights.free_oldest();
+
+        assert_eq!(send(Some(request(100_001, 100_001, 13))), None);
+        input.close_channel();
+        assert_eq!(send(None), Some(13));
     }
 }
