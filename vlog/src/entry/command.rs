@@ -87,7 +87,7 @@ impl Command {
     /// Errors: `Malformed` if the layout or the checksum of a record is wrong, or if the log indexes of the
     /// records differ.
     pub fn from_bytes(body: Bytes) -> Result<Command, Error> {
-        for record in &decode_in_memory(&body, &mut |_| ())?.records {
+        for record in &decode_in_memory(&body)?.records {
             record.verify(&body)?;
         }
         Ok(Command::Sealed(body))
@@ -114,18 +114,11 @@ impl Command {
 
     /// Returns the keys of the value records of an unsealed command. Other forms have none.
     pub fn unsealed_keys(&self) -> impl Iterator<Item = &[u8]> {
-        let mut records = match self {
+        let records = match self {
             Command::Unsealed(body) => split(body).1,
             _ => &[],
         };
-        std::iter::from_fn(move || {
-            let header = RecordHeader::decode(records).ok()?;
-            let (record, rest) = records.split_at_checked(header.record_len() as usize)?;
-            records = rest;
-            record
-                .get(RECORD_HEADER_LEN as usize..)?
-                .get(..header.key_len as usize)
-        })
+        without_values(records).filter_map(|record| record.get(RECORD_HEADER_LEN as usize..))
     }
 
     /// Returns the size in memory, in bytes. With values, this is also the length in the log.
@@ -173,13 +166,14 @@ impl Command {
     }
 
     pub(crate) fn layout(&self) -> CommandLayout {
-        decode_in_memory(self.as_bytes(), &mut |_| ()).expect("a command is verified when it is created")
+        decode_in_memory(self.as_bytes()).expect("a command is verified when it is created")
     }
 
     /// Adds the command without its values to a frame's checksum.
     pub(crate) fn hash_without_values(&self, hasher: &mut Hasher) {
-        decode_in_memory(self.as_bytes(), &mut |bytes| hasher.update(bytes))
-            .expect("a command is verified when it is created");
+        let (body, records) = (self.as_bytes(), split(self.as_bytes()).1);
+        hasher.update(body.split_at(body.len() - records.len()).0);
+        without_values(records).for_each(|record| hasher.update(record));
     }
 }
 
@@ -198,6 +192,16 @@ impl fmt::Display for Command {
 fn split(mut body: &[u8]) -> (&[u8], &[u8]) {
     let (_count, request_len) = (body.get_u16_le(), body.get_u32_le());
     body.split_at(request_len as usize)
+}
+
+/// Returns the header and the key of each record of a valid command. Allocates nothing.
+fn without_values(mut records: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || {
+        let header = RecordHeader::decode(records).ok()?;
+        let (record, rest) = records.split_at_checked(header.record_len() as usize)?;
+        records = rest;
+        record.get(..RECORD_HEADER_LEN as usize + header.key_len as usize)
+    })
 }
 
 /// A record in the log: its key, and the location of its value.
@@ -318,8 +322,8 @@ impl CommandSource for InMemory<'_> {
 }
 
 /// Decodes a command in memory; see `decode_command`.
-fn decode_in_memory(body: &Bytes, visit: &mut dyn FnMut(&[u8])) -> Result<CommandLayout, DecodeError> {
-    decode_command(&mut InMemory(body), body.len() as u64, visit)
+fn decode_in_memory(body: &Bytes) -> Result<CommandLayout, DecodeError> {
+    decode_command(&mut InMemory(body), body.len() as u64, &mut |_| ())
 }
 
 /// Decodes a command of `len` bytes without reading the values. Calls `visit` with all bytes that it read, in

@@ -12,6 +12,8 @@ use crate::ids::SegmentId;
 
 /// Bodies up to this length are copied into the buffer: cheaper than another slice in the system call.
 const COPY_MAX: usize = 4 << 10;
+/// Space for the trailer and for a few frames without a body.
+const CONTROL_BYTES: usize = 512;
 
 /// Encodes a group of frames. Headers and small bodies go into one buffer; large bodies are written from
 /// where they are.
@@ -58,6 +60,14 @@ impl GroupBuilder {
             buffer,
             parts: vec![Part::Buffer(0..header_len)],
         }
+    }
+
+    /// Allocates the buffer for these entries at once. Growing it would copy it several times.
+    pub(crate) fn reserve<'a>(&mut self, entries: impl Iterator<Item = &'a Entry>) {
+        let copied = entries
+            .map(|entry| entry.encoded_len() as usize)
+            .filter(|len| *len <= COPY_MAX);
+        self.buffer.reserve(copied.sum::<usize>() + CONTROL_BYTES);
     }
 
     /// Adds an entry; returns the frame's header and offset.

@@ -294,7 +294,12 @@ impl Drop for Writer {
 }
 
 fn encode_group(group: &[Submission], builder: &mut GroupBuilder) -> Vec<WrittenFrame> {
-    let mut frames = Vec::new();
+    let entries = group.iter().flat_map(|submission| match &submission.write {
+        LogWrite::Entries(entries) => &entries[..],
+        _ => &[],
+    });
+    builder.reserve(entries.clone());
+    let mut frames = Vec::with_capacity(entries.count() + group.len());
     for Submission { seq, write, .. } in group {
         let mut add = |(header, offset), record_count| {
             frames.push(WrittenFrame {

@@ -104,7 +104,7 @@ impl Proposer {
             self.key_holds.wait(&command).await;
         }
         planted!("event-before-commit" => self.watch_hub.publish_early(&command));
-        let (raft, arrived, id) = (self.raft.clone(), call.arrived, call.write_id);
+        let (proposer, arrived, id) = (self.clone(), call.arrived, call.write_id);
         // Also keeps the account of a forwarded call open, so that canceled calls count toward its limits.
         let permits = (call, disk_space, window);
         PROPOSALS_PENDING.inc();
@@ -118,7 +118,7 @@ impl Proposer {
             }
             done(result.map_err(|error| self.proposal_error(error)));
         };
-        raft.propose(command, id, respond).await;
+        proposer.raft.propose(command, id, respond).await;
     }
 
     /// Waits until `call` may propose a command for which apply reads many keys. A range has a `cost` of 1.
