@@ -16,6 +16,7 @@ pub mod plan;
 pub mod run;
 mod runner;
 mod signals;
+pub mod write_cost;
 
 use rand::SeedableRng;
 use rand::rngs::StdRng;

@@ -26,7 +26,8 @@ const SECONDS: u64 = 30;
   nezha-sim --seed 7 --timeline            one run, with a list of its events
   nezha-sim --seed 7 --log info            the same run, with the logs of all nodes
   nezha-sim --seeds 1..1000 --jobs 2       many runs, each in its own process
-  nezha-sim --seed 7 --shrink              finds the fewest faults with which the seed fails"
+  nezha-sim --seed 7 --shrink              finds the fewest faults with which the seed fails
+  nezha-sim --write-cost                   counts the messages and syncs of a write"
 )]
 struct Args {
     /// Seed of the run [default: random]
@@ -53,6 +54,9 @@ struct Args {
     /// Finds the fewest faults with which the seed fails
     #[arg(long, requires = "seed")]
     shrink: bool,
+    /// Counts the messages and syncs of a write without faults, and prints a line of JSON for each case
+    #[arg(long, conflicts_with_all = ["seeds", "shrink"])]
+    write_cost: bool,
     /// Prints all events with their times
     #[arg(long)]
     timeline: bool,
@@ -105,6 +109,7 @@ fn main() -> ExitCode {
             nezha_support::outln!("replay: {}", replay(seed, load, &without));
             Ok(false)
         }),
+        (None, false) if args.write_cost => print_write_cost(args.seed.unwrap_or(1)),
         (None, false) => Ok(play(&args, load)),
     };
     match done {
@@ -115,6 +120,14 @@ fn main() -> ExitCode {
             ExitCode::from(2)
         }
     }
+}
+
+fn print_write_cost(seed: u64) -> Result<bool> {
+    seal(seed);
+    for cost in nezha_sim::write_cost::measure(seed)? {
+        nezha_support::outln!("{}", serde_json::to_string(&cost)?);
+    }
+    Ok(true)
 }
 
 fn range(text: &str) -> Result<std::ops::Range<u64>> {

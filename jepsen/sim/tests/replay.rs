@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use nezha_sim::many::SeedResult;
+use nezha_sim::write_cost::WriteCost;
 
 /// Runs `nezha-sim` from the directory `NEZHA_BIN_DIR`, which `make test` sets to that of the release build,
 /// else the one that cargo has built for these tests.
@@ -90,6 +91,36 @@ fn many_seeds_are_told_together_and_what_does_not_fail_is_not_shrunk() {
     assert_eq!(shrunk.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&shrunk.stderr).contains("does not fail"));
     assert_eq!(sim(&["--seeds", "x..y"]).status.code(), Some(2));
+}
+
+#[test]
+fn a_write_costs_no_more_messages_and_syncs_than_before() {
+    // Writers, round trip in ms, and the measured messages, syncs and writes per second. Update them after a
+    // gain.
+    let measured = [
+        (1, 2, 5.8, 3.0, 276.0),
+        (16, 2, 0.47, 0.19, 4_500.0),
+        (128, 2, 0.059, 0.024, 35_700.0),
+        (1, 10, 5.9, 3.0, 87.0),
+        (16, 10, 0.70, 0.38, 1_360.0),
+        (128, 10, 0.13, 0.052, 10_900.0),
+    ];
+    let output = sim(&["--write-cost"]);
+    let text = String::from_utf8_lossy(&output.stdout);
+    let costs = Vec::from_iter(
+        text.lines()
+            .map(|line| serde_json::from_str::<WriteCost>(line).unwrap()),
+    );
+    assert_eq!(costs.len(), measured.len(), "{output:?}");
+    for (cost, (writers, round_trip_ms, messages, syncs, rate)) in costs.iter().zip(measured) {
+        assert_eq!((cost.writers, cost.round_trip_ms), (writers, round_trip_ms));
+        let growth = [
+            cost.messages / messages,
+            cost.syncs / syncs,
+            rate / cost.writes_per_second,
+        ];
+        assert!(growth.iter().all(|growth| *growth < 1.15), "{cost:?} in\n{text}");
+    }
 }
 
 /// Regression (R22): the stop of Raft ended the wait of a stale read, which then returned an older revision.

@@ -81,6 +81,7 @@ pub(super) struct Disk {
     pub(super) next_inode: u64,
     pub(super) fault: Option<PendingFault>,
     pub(super) operations: u64,
+    pub(super) syncs: u64,
     /// While set, operations are not counted and do not fail.
     pub(super) faults_disabled: bool,
     /// Capacity in bytes; `None` is unlimited.
@@ -136,6 +137,7 @@ impl Disk {
             return Ok(());
         }
         self.operations += 1;
+        self.syncs += u64::from(matches!(kind, FsOperation::Sync | FsOperation::SyncDir));
         let Some(fault) = &mut self.fault else {
             return Ok(());
         };

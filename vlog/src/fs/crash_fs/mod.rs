@@ -167,6 +167,11 @@ impl CrashFs {
         self.disk().operations
     }
 
+    /// Number of syncs of files and directories so far.
+    pub fn syncs(&self) -> u64 {
+        self.disk().syncs
+    }
+
     /// Number of unsynced blocks, lengths and names.
     pub fn unsynced(&self) -> u64 {
         let disk = self.disk();
