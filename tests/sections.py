@@ -181,7 +181,7 @@ def bugs(job):
 def containers(job):
     needs = [machine.DOCKER, machine.MOUNTS]
     yield Task("tests/e2e/deploy/images.sh", needs, "images", locks=["cargo", "docker"])
-    yield pytest(f"deploy/test_containers.py -x {job.choose('', '--pick 3')}", *needs, after=["images", "tests"], slots=2)
+    yield pytest(f"deploy/test_containers.py -x {job.choose('', '--pick 3')}", *needs, after=["images", "tests"], slots=3)
 
 
 def etcd(job):

@@ -8,7 +8,10 @@ responses are linearizable. The tests continue on the same cluster.
 
 import contextlib
 import json
+import os
+import re
 import shutil
+import threading
 import time
 
 import pytest
@@ -27,6 +30,35 @@ DISK_MIB = 1024
 CRASH_MS, OTHER_MS = 3000, 10_000
 
 
+class Stalls(threading.Thread):
+    """Measures for how long the machine completes no sync. All members share its disk with builds and other tests."""
+
+    # A shorter wait is normal on a busy machine.
+    SECONDS_MIN = 1
+
+    def __init__(self, file):
+        super().__init__(daemon=True)
+        self.file, self.seconds, self.lock, self.ended = file, 0, threading.Lock(), threading.Event()
+
+    def run(self):
+        with open(self.file, "wb", buffering=0) as file:
+            while not self.ended.is_set():
+                with self.lock:
+                    began = time.monotonic()
+                    time.sleep(0.1)
+                    file.write(b".")
+                    os.fdatasync(file.fileno())
+                    took = time.monotonic() - began
+                    self.seconds += took if took >= self.SECONDS_MIN else 0
+                # Lets `total_ms` take the lock.
+                time.sleep(0.001)
+
+    def total_ms(self):
+        """Waits for the end of a running stall, and returns the duration of all stalls so far."""
+        with self.lock:
+            return round(self.seconds * 1000)
+
+
 class Loaded:
     """A cluster under load."""
 
@@ -37,10 +69,12 @@ class Loaded:
         self.backup = directory / "backup"
         self.cluster.env["NEZHA_BACKUP"] = str(self.backup)
         self.attendant = None
+        self.stalls, self.stalled_before_ms = Stalls(directory / "stalls"), 0
 
     def make(self):
         self.cluster.down()
         self.disks.make()
+        self.stalls.start()
         volume = lambda device: {"driver": "local", "driver_opts": {"type": "ext4", "device": device}}
         more = {
             # A short interval, because the test waits for Docker's health status.
@@ -50,6 +84,7 @@ class Loaded:
         (self.directory / "compose.json").write_text(json.dumps(more, indent=1))
 
     def unmake(self):
+        self.stalls.ended.set()
         if self.attendant:
             self.attendant.end()
         self.cluster.down()
@@ -68,16 +103,29 @@ class Loaded:
         return counts["keys with an acknowledged write"]
 
     def serves_within(self, name, limit_ms):
-        """Checks and returns the longest time since the mark in which a client had no acknowledged write."""
-        found = self.attendant.order("outage")
-        if found["longest_ms"] > limit_ms:
-            raise Failed(f"{name}: {found['longest_ms']} ms without an acknowledged write, limit {limit_ms} ms; "
-                         f"rejected: {found['failed']}")  # fmt: skip
+        """Checks and returns the longest time since the mark in which a client had no acknowledged write. No member
+        can acknowledge a write while the machine stalls, so this time extends the limit, at most to its double."""
+        found, stalled_ms = self.attendant.order("outage"), self.stalls.total_ms() - self.stalled_before_ms
+        if stalled_ms:
+            say(f"{name}: the machine has stalled for {stalled_ms} ms")
+        if found["longest_ms"] > limit_ms + min(stalled_ms, limit_ms):
+            # CI keeps only the end of the output.
+            logs = []
+            for node in self.cluster.nodes:
+                with contextlib.suppress(Failed):
+                    lines = self.cluster.logs(node, 400).splitlines()
+                    logs += [f"{line[11:200]} ({node})" for line in lines if re.search("leader changed|no leader|disk|reachable", line)]
+            raise Failed(f"{name}: {found['longest_ms']} ms without an acknowledged write, limit {limit_ms} ms, machine stalled "
+                         f"for {stalled_ms} ms; rejected: {found['failed']}; logs: {sorted(logs)[-25:]}")  # fmt: skip
         return found["longest_ms"]
+
+    def mark(self):
+        self.stalled_before_ms = self.stalls.total_ms()
+        self.attendant.order("mark")
 
     def fault(self, name, limit_ms, inject, heal=None, hold=3.0):
         """Injects a fault for `hold` seconds, heals the cluster, and runs all checks."""
-        self.attendant.order("mark")
+        self.mark()
         inject()
         time.sleep(hold)
         hurt = self.serves_within(name, limit_ms)
@@ -101,7 +149,7 @@ class Loaded:
             self.cluster.wait_docker_says(node, "healthy", 20)
         say(f"started: containers after {up:.1f} s, first acknowledged write after {first:.1f} s")
         self.attendant = Attendant(self.cluster, IMAGE, self.directory)
-        self.attendant.order("mark")
+        self.mark()
         time.sleep(3)
         say(f"no fault: at most {self.serves_within('no fault', CRASH_MS)} ms without an acknowledged write")
 
