@@ -20,7 +20,7 @@ PEER_PORT ?= 7479
 # Options of benches/suite/run.py, for example BENCH_OPTIONS="--minutes 60".
 BENCH_OPTIONS ?=
 BENCH_DIR := $(CURDIR)/target/bench
-# Results file of make bench, paper and scale.
+# Results file of a benchmark.
 BENCH_OUTPUT ?= $(BENCH_DIR)/$@.jsonl
 
 # Image that `make up` builds and deploy/compose.yaml runs.
@@ -37,7 +37,7 @@ TEST := tests/run.py $(if $(ONLY),--only "$(ONLY)") $(if $(PICK),--pick "$(PICK)
 # The programs that deploy/setup/deps.sh has installed for a user without root.
 export PATH := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/nezha/debian/bin:$(PATH)
 
-.PHONY: help run up down restore check test test-systems test-all verify fix build package package-test tools jepsen jepsen-bugs sim sim-bugs fuzz bench paper scale report \
+.PHONY: help run up down restore check test test-systems test-all verify fix build package package-test tools jepsen jepsen-bugs sim sim-bugs fuzz bench bench-short paper paper-short scale report \
     deps-build deps-package deps-lint deps-test deps-bench deps-paper
 
 help:
@@ -57,8 +57,9 @@ help:
 	@echo "make sim          simulate clusters with SEEDS=n (10000) random seeds; each run is reproducible"
 	@echo "make sim-bugs     count the seeds that the simulation needs to find each planted bug"
 	@echo "make fuzz         fuzz each parser of untrusted bytes for MINUTES=n (10); TARGET=log selects one"
-	@echo "make bench        compare with etcd through etcd's client and through Nezha's, and create a report (20 minutes)"
-	@echo "make paper        run the paper's comparison with its baselines, and create a report (70 minutes, resumable)"
+	@echo "make bench        compare with etcd through etcd's client and through Nezha's, and create a report (80 minutes, resumable)"
+	@echo "make paper        run the paper's comparison with its baselines, and create a report (four hours, resumable)"
+	@echo "make bench-short  a part of make bench that shows within ten minutes whether a change has paid; also paper-short"
 	@echo "make scale        measure gets and puts with up to 50 million keys on one node, and plot them (about an hour, resumable)"
 	@echo "make report       create the reports again from the existing results of the benchmarks"
 
@@ -140,7 +141,7 @@ fuzz: deps-build
 	tests/fuzz/run.sh "$$((60 * $(MINUTES)))" $(TARGET)
 
 # Continues an interrupted run. To start again, remove BENCH_OUTPUT.
-bench paper scale: deps-bench
+bench bench-short paper paper-short scale: deps-bench
 	$(BUILD_DIST) kvd kvctl ycsb baseline
 	benches/suite/run.py $@ --output "$(BENCH_OUTPUT)" $(BENCH_OPTIONS)
 	deploy/setup/python.sh benches/suite/run.py report "$(BENCH_OUTPUT)"
@@ -148,7 +149,7 @@ bench paper scale: deps-bench
 paper: deps-paper
 
 report: deps-bench
-	for results in "$(BENCH_DIR)"/{bench,paper,scale,watch}.jsonl; do \
+	for results in "$(BENCH_DIR)"/{bench,bench-short,paper,paper-short,scale,watch}.jsonl; do \
 	    if [ -e "$$results" ]; then deploy/setup/python.sh benches/suite/run.py report "$$results"; fi; \
 	done
 

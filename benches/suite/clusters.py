@@ -153,6 +153,8 @@ class Cluster:
     store = ""
     # Driver of the load generator, and the members that it calls; only benchmarks set them.
     driver = members = None
+    # Further options of every node.
+    options = ()
     # Scheme of the URLs of the client ports.
     scheme = "http"
     # Called in each child process before exec.
@@ -222,6 +224,11 @@ class Cluster:
         """Returns the bytes that each node has written to disk so far. Raises Exited if one has ended."""
         self.check_running()
         return [proc_value(pid, "io", "write_bytes:") for pid in self.pids()]
+
+    def read(self):
+        """Returns the bytes that all nodes have read from disk so far."""
+        self.check_running()
+        return sum(proc_value(pid, "io", "read_bytes:") for pid in self.pids())
 
     def stored(self):
         """Bytes of each data directory."""
@@ -342,8 +349,6 @@ class Cluster:
 
 class Nezha(Cluster):
     store = "nezha"
-    # Options of kvd on every node.
-    options = ()
 
     def command(self, node):
         members = ",".join(
@@ -410,6 +415,7 @@ class Etcd(Cluster):
             # The largest quota that etcd supports. With a smaller one, its space alarm could stop the writes.
             f"--quota-backend-bytes={8 << 30}",
             "--log-level=error",
+            *self.options,
         ]
 
 

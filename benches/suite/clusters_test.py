@@ -93,14 +93,14 @@ class StageTest(unittest.TestCase):
         for name in ("baseline", "ycsb"):
             pathlib.Path(folder.name, name).symlink_to("/bin/sh")
         paths = ["--bin-dir", folder.name, "--work-dir", folder.name, "--etcd", "/b/etcd"]
-        self.stage = stage.Stage(run.parse(["paper", *paths]))
+        self.stage = stage.Stage(run.parse(["paper", "--load-clients=512", *paths]))
 
     def test_systems_are_created_by_their_names(self):
         command = self.stage.cluster("pasv:paper").command(2)
         self.assertEqual(command[:2], [f"{self.stage.options.bin_dir}/baseline", "--name=n3"])
         self.assertEqual(command[-2:], ["--system=pasv", "--settings=paper"])
-        etcd = self.stage.cluster("etcd-txn")
-        self.assertEqual((etcd.binary, etcd.driver), ("/b/etcd", "etcd-txn"))
+        etcd = self.stage.cluster("etcd")
+        self.assertEqual((etcd.binary, etcd.driver), ("/b/etcd", "etcd"))
         for system, error in {"": "unknown", "a:b:c": "unknown", "nezha": "kvd not found"}.items():
             with self.assertRaisesRegex(clusters.Failed, error):
                 self.stage.cluster(system)

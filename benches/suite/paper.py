@@ -1,4 +1,4 @@
-"""The paper's comparison (mode `paper`), and a shorter one with etcd (mode `bench`).
+"""The paper's comparison (mode `paper`), a comparison with etcd (mode `bench`), and a short form of each.
 
 Every system runs on loopback, with the same load generator. Each turn starts a new cluster
 of one system, and the systems alternate within each repetition.
@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 import plan
 from clusters import NODES, Failed, Nezha, say, wait_for, waits_for_disk
 from memory_limit import MemoryLimit, drop_page_cache
-from plan import KILLS, OVER_TIME, PARTS, PHASES, RAW, SCANS, scan_clients_of, turn_of
+from plan import KILLS, OVER_TIME, PARTS, PHASES, PUBLISHED_SECONDS, RAW, scan_clients_of, turn_of
 from report.figures import Figures
 from report.tables import tables
 from stage import Stage, add_load_options, figures_of
@@ -26,11 +26,12 @@ from units import MIB, median, parse_size, size_name, words
 METHOD = """\
 Each system runs as three server processes on the loopback interface of one machine, and shares the cores with
 the load generator. A turn starts an empty cluster of one system, loads the same keys, and waits until the
-nodes are idle. It then measures linearizable gets, scans, and puts of new keys. Each phase starts with a
-warm-up. The systems alternate within a repetition, and every second repetition reverses their order.
+nodes are idle. It then measures linearizable gets and scans. Timed phases start with a warm-up. In the paper's
+comparison, the puts are the load; next to etcd, they are a last phase with new keys. The systems alternate within a repetition, and every second repetition reverses their order.
 
 Every system syncs a write on a quorum with fdatasync before it acknowledges the write. The baselines use the
-same server, network, Raft and log with another storage engine. etcd is version 3.5 with default settings. The
+same server, network, Raft and log with another storage engine. etcd is version 3.5 with default settings,
+except that both stores keep only 30 s of revisions during overwrites. The
 settings `paper` are RocksDB's defaults without block cache and filters, as in the paper's prototype. The
 settings `tuned` suit production.
 
@@ -47,56 +48,68 @@ group that the clients can fill. The result is that of the faster method, with o
 Each ratio compares results of one repetition. Tables show the median and, in brackets, the extremes."""
 # Options that must be the same for all turns in one file.
 FIXED = (
-    "volume keys_min keys_max memtables clients load_clients scan_clients scan_length warmup memory_limit "
+    "seconds puts volume ycsb_volume keys_max clients load_clients scan_clients scan_length warmup memory_limit "
     "members history scan_volume scan_memory_limit"
 ).split()
 # Approximate size of the response to a put.
 ANSWER_BYTES = 16
 # Time limit for compactions and gc after a load, in seconds.
-BACKGROUND_LIMIT = 300
-# Share of the time budget that the plan fills. The rest is for turns that take longer than estimated.
-PLANNED = 0.85
+BACKGROUND_LIMIT = 1800
+# Disk space of a node per byte of values: the Raft log, the values, and the output of a compaction or of gc.
+SPACE_FACTOR = 3
+# Disk space that all nodes together may fill in a second of puts.
+PUT_BYTES_PER_SECOND = 1.5e9
+# Number of equal parts of a load for which the results have the time.
+LOAD_STEPS = 20
 # YCSB tables: one with the keys to read, and one for the keys that the measured puts add.
 READ_KEYS, NEW_KEYS = "r", "w"
+# Keys of the transactions: few enough that most writes are updates. With 128 clients, 6 % have a conflict.
+TXN_KEYS = 2000
 
 ENGINES = ["nezha-nogc", "original", "original-synced", "pasv", "dwisckey"]
-BASELINES = "nezha-nogc:paper,original:paper,original:tuned,pasv:paper,dwisckey:paper"
+PAPER = {
+    "help": "the paper's comparison: loads of 4 GB, gets, scans, YCSB Load and A-F; about four hours",
+    # The baselines have no history.
+    "history": "off",
+    "puts": "load",
+    "systems": "nezha,nezha:paper,original:paper,original:tuned",
+    "ycsb_systems": "nezha,nezha:paper,nezha-nogc:paper,original:paper,original:tuned,pasv:paper,dwisckey:paper",
+    "scan_systems": "nezha,original:paper,original:tuned,dwisckey:paper",
+    "etcd_sizes": "none",
+    "time_systems": "nezha,original:tuned",
+    "failover_systems": "nezha",
+    "sizes": "1KiB,4KiB,16KiB,64KiB,256KiB",
+    "volume": "4GB",
+    "keys_max": 2_000_000,
+    "ycsb_size": "16KiB",
+    "ycsb_volume": "2GB",
+    "repetitions": 2,
+}
+BENCH = {
+    "help": "Nezha with its defaults and etcd, through etcd's client and through Nezha's; about 80 minutes",
+    "history": "default",
+    "puts": "phase",
+    "systems": "nezha,nezha-unary,etcd",
+    "ycsb_systems": "none",
+    "scan_systems": "none",
+    "etcd_sizes": "256,4KiB,64KiB",
+    "time_systems": "nezha-etcd,etcd",
+    "failover_systems": "nezha,etcd",
+    "sizes": "256,1KiB,4KiB,16KiB,64KiB,256KiB",
+    "volume": "128MiB",
+    "keys_max": 100_000,
+    "ycsb_size": "4KiB",
+    "ycsb_volume": "400MiB",
+    "repetitions": 3,
+}
+SHORT = dict.fromkeys(("ycsb_systems", "scan_systems", "time_systems", "failover_systems"), "none")
 MODES = {
-    "paper": {
-        "help": "the paper's comparison: puts, gets, scans of 1 GB, YCSB Load and A-F; 70 minutes",
-        # The baselines have no history.
-        "history": "off",
-        "systems": f"nezha,nezha:paper,{BASELINES}",
-        "ycsb_systems": f"nezha,{BASELINES}",
-        "scan_systems": "nezha,original:paper,original:tuned,dwisckey:paper",
-        "etcd_sizes": "none",
-        "time_systems": "nezha,original:tuned",
-        "failover_systems": "nezha",
-        "sizes": "1KiB,4KiB,16KiB,64KiB,256KiB",
-        "volume": "256MiB",
-        "keys_min": 500,
-        "keys_max": 500_000,
-        "memtables": "130MiB",
-        "load_clients": 512,
-        "minutes": 75.0,
-    },
-    "bench": {
-        "help": "Nezha with its defaults and etcd, through etcd's client and through Nezha's; 20 minutes",
-        "history": "default",
-        "systems": "nezha,nezha-unary,etcd",
-        "ycsb_systems": "none",
-        "scan_systems": "none",
-        "etcd_sizes": "256,4KiB,64KiB",
-        "time_systems": "nezha",
-        "failover_systems": "nezha,etcd",
-        "sizes": "256,1KiB,4KiB,16KiB,64KiB,256KiB",
-        "volume": "64MiB",
-        "keys_min": 500,
-        "keys_max": 100_000,
-        "memtables": "0",
-        "load_clients": 128,
-        "minutes": 24.0,
-    },
+    "paper": PAPER,
+    "bench": BENCH,
+    "paper-short": PAPER | SHORT | {"help": "loads of 1 GB in values of 16 KiB, gets and scans; ten minutes"}
+    | {"systems": "nezha,original:paper", "sizes": "16KiB", "volume": "1GB"},
+    "bench-short": BENCH | SHORT | {"help": "etcd's client with values of 256 B; seven minutes"}
+    | {"sizes": "none", "etcd_sizes": "256"},
 }
 
 
@@ -115,6 +128,8 @@ class Suite(Stage):
             # Clients of the etcd API need the history.
             if self.options.history == "off" and cluster.driver.startswith("nezha"):
                 cluster.options.insert(0, "--history=off")
+            if turn.part == "time" and cluster.driver == "etcd":
+                cluster.options.append(f"--auto-compaction-retention={seconds * OVER_TIME / 3:.0f}s")
             if turn.part == "memory":
                 cluster.join = stack.enter_context(MemoryLimit(self.options.memory_limit)).join
             if turn.part == "scan":
@@ -128,7 +143,7 @@ class Suite(Stage):
                 cluster.check_running()
 
     def reads_and_puts(self, cluster, turn, seconds):
-        """Loads the same keys into every system, measures reads, and then measures puts of new keys."""
+        """Loads the same keys into every system, and measures reads. The puts are the load, or a last phase."""
         keys = plan.keys_of(self.options, turn)
         measured = self.loaded(cluster, turn.size, keys, manual_gc=True)
         known = {"keys": keys, "table": READ_KEYS}
@@ -139,14 +154,18 @@ class Suite(Stage):
             "scan": (scan_clients_of(self.options, turn.size, length), scans),
             "put": (self.options.clients, {"table": NEW_KEYS}),
         }
-        for name in PHASES[turn.part]:
-            clients, properties = phases[name]
+        if self.options.puts == "load":
+            measured["ops"]["put"] = measured["ops"]["load"]
+            del phases["put"]
+        else:
+            self.check_disk(seconds * PUT_BYTES_PER_SECOND)
+        for name, (clients, properties) in phases.items():
             result = self.load(cluster, name, turn.size, clients, seconds, **properties)
             measured["ops"][name] = figures_of(result)
         return measured
 
     def etcd_client(self, cluster, turn, seconds):
-        """Measures gets and puts of many clients on all members, and of one client at the leader."""
+        """Measures gets and writes of many clients on all members, and of one client at the leader."""
         keys = plan.keys_of(self.options, turn)
         measured = self.loaded(cluster, turn.size, keys)
         for name in PHASES["etcd"]:
@@ -155,22 +174,25 @@ class Suite(Stage):
             clients, cluster.members = (1, "leader") if one else (self.options.clients, "all")
             # Each phase of puts has its own table, so that all its keys are new.
             properties = {"keys": keys, "table": READ_KEYS} if op == "get" else {"table": NEW_KEYS + one}
+            if op == "txn":
+                # The driver knows the revisions of only the keys that it has created.
+                op, cluster.driver, properties = "overwrite", "etcd-txn", {"keys": TXN_KEYS, "table": "t"}
             result = self.load(cluster, op, turn.size, clients, seconds, **properties)
             measured["ops"][name] = figures_of(result)
         return measured
 
-    def full_scans(self, limit, cluster, turn, _seconds):
+    def full_scans(self, limit, cluster, turn, seconds):
         """Measures the paper's scan: first from the page cache, then from the disk with a memory limit."""
         keys = plan.keys_of(self.options, turn)
         measured = self.loaded(cluster, turn.size, keys, manual_gc=True)
 
         def median_scan(cold):
             scans = []
-            for _ in range(SCANS):
+            while sum(1 / scan["rate"] for scan in scans) < seconds:
                 if cold:
                     drop_page_cache(cluster.directory)
                 scans.append(self.scan_all(cluster, keys * turn.size))
-            return sorted(scans, key=lambda scan: scan["rate"])[SCANS // 2]
+            return sorted(scans, key=lambda scan: scan["rate"])[len(scans) // 2]
 
         measured["ops"]["scan-cached"] = median_scan(cold=False)
         # The limit starts only now, because the memtables of the tuned baselines exceed it during a load.
@@ -184,19 +206,21 @@ class Suite(Stage):
 
     def loaded(self, cluster, size, keys, manual_gc=False):
         """Writes the keys for the reads, and measures the bytes that each node writes to disk."""
+        self.check_disk(SPACE_FACTOR * len(cluster.nodes) * keys * size)
         before = cluster.written()
         result = self.fill(cluster, size, 0, keys, table=READ_KEYS)
         rest = self.wait_for_background(cluster)
         logical = result["bytes_put"]
         measured = {
             "keys": keys,
+            "progress": progress_of(result["series"]),
             "rest": rest,
             "written": written_since(cluster, before, logical),
             "stored": [held / logical for held in cluster.stored()],
             "ops": {"load": figures_of(result)},
         }
         if manual_gc and has_gc(cluster):
-            self.run("kvctl", ["gc", "run", "--wait"], cluster)
+            self.run("kvctl", ["gc", "run", "--wait"], cluster, timeout=BACKGROUND_LIMIT)
             self.wait_for_background(cluster)
             measured["written_with_manual_gc"] = written_since(cluster, before, logical)
         return measured
@@ -287,7 +311,7 @@ class Suite(Stage):
         return self.probe("disk", "--dir", self.work / "disk", "--size", size, "--writers", NODES, *arguments)
 
     def probe(self, *arguments):
-        return self.json("kvctl", ["bench", *arguments, "--seconds", self.options.raw_seconds, "--json"])
+        return self.json("kvctl", ["bench", *arguments, "--seconds", self.options.seconds, "--json"])
 
 
 def has_gc(cluster):
@@ -297,6 +321,17 @@ def has_gc(cluster):
 def written_since(cluster, before, logical):
     """Returns the bytes that each node has written since `before`, per logical byte."""
     return [(b - a) / logical for a, b in zip(before, cluster.written())]
+
+
+def progress_of(series):
+    """Returns the seconds after which a load had written each of LOAD_STEPS equal parts of its keys."""
+    total, done, before, times = sum(second["ops"] for second in series), 0, 0, []
+    for second in series:
+        done += second["ops"]
+        while len(times) < LOAD_STEPS and (excess := done - total * (len(times) + 1) / LOAD_STEPS) >= 0:
+            times.append(round(second["at"] - (second["at"] - before) * excess / second["ops"], 3))
+        before = second["at"]
+    return times
 
 
 def first_put(cluster, nodes, wait=60):
@@ -353,7 +388,7 @@ def gc_series(samples, began):
 
 
 def measure(options, results, fixed):
-    """Runs the missing turns within the budget."""
+    """Runs the missing turns."""
     suite = Suite(options)
     turns = [turn for turn in plan.turns_of(options) if turn.part in options.only]
     parts = {turn.part for turn in turns}
@@ -369,35 +404,14 @@ def measure(options, results, fixed):
     if parts & {"memory", "scan"}:
         with MemoryLimit(options.memory_limit):
             pass
-    run_turns(suite, results, fixed, turns)
-
-
-def run_turns(suite, results, fixed, turns):
-    options = suite.options
-    budget = options.minutes * 60
-    if options.seconds is None:
-        # Divide the budget among all parts, so that --only does not change the length of a phase.
-        seconds, repetitions = plan.divide(plan.turns_of(options), plan.Lengths(options), budget * PLANNED)
-    else:
-        seconds, repetitions = options.seconds, options.repetitions
-    # A resumed run uses the durations of the first one.
-    first = results.plan(fixed, seconds=seconds, repetitions=repetitions, budget=budget)
-    seconds, repetitions = first["seconds"], first["repetitions"]
-    succeeded = [line for line in results.of_kind("turn") if "failed" not in line]
-    lengths, done = plan.Lengths(options, succeeded), set(map(turn_of, succeeded))
-    left = [turn for turn in turns if turn.repetition < repetitions and turn not in done]
-    say(
-        f"{len(done)} turns done, {len(left)} to go, {repetitions} of {options.repetitions} repetitions, "
-        f"phases of {seconds:g} s, about {lengths.total(left, seconds) / 60:.0f} min of {options.minutes:g}"
-    )
+    results.plan(fixed)
+    done = {turn_of(line) for line in results.of_kind("turn") if "failed" not in line}
+    left, began = [turn for turn in turns if turn not in done], time.monotonic()
+    say(f"{len(done)} turns done, {len(left)} to go")
     for at, turn in enumerate(left):
-        spent = sum(line["took"] for line in results.of_kind("turn"))
-        if spent + lengths.of(turn, seconds) > budget:
-            results.add("dropped", turns=len(left) - at)
-            say(f"time budget used up: skipped {len(left) - at} turns, raise --minutes to run them")
-            return
-        run_turn(suite, results, turn, seconds)
-        lengths.learn(results.of_kind("turn")[-1])
+        if options.minutes and time.monotonic() - began > options.minutes * 60:
+            return say(f"stopping after --minutes; the same command runs the other {len(left) - at} turns")
+        run_turn(suite, results, turn, options.seconds)
 
 
 def run_turn(suite, results, turn, seconds):
@@ -446,20 +460,19 @@ def add_options(add, mode):
     add("--scan-volume", "960MiB", "bytes of values in the paper's scan", type=parse_size)
     add("--scan-memory-limit", "512MiB", "memory of its node, with the page cache", type=parse_size)
     add("--ycsb-systems", default["ycsb_systems"], "systems for YCSB Load and A-F, or none", type=words)
-    add("--ycsb-size", "16KiB", "value size for YCSB and for overwrites", type=parse_size)
+    add("--ycsb-size", default["ycsb_size"], "value size for YCSB and for overwrites", type=parse_size)
+    add("--ycsb-volume", default["ycsb_volume"], "bytes to load before YCSB and overwrites", type=parse_size)
     add("--memory-systems", "none", "systems for the memory limit, or none", type=words)
     add("--memory-size", "16KiB", "value size with the memory limit", type=parse_size)
     add("--memory-limit", "1536MiB", "memory of all three processes and their page cache", type=parse_size)
     add("--time-systems", default["time_systems"], "systems for overwrites over time, or none", type=words)
     add("--failover-systems", default["failover_systems"], "systems for failovers, or none", type=words)
     add("--volume", default["volume"], "bytes to load before the measurements", type=parse_size)
-    add("--keys-min", default["keys_min"], "minimum number of keys to load")
+    add("--puts", default["puts"], "measure puts as this load, or in a later phase", choices=["load", "phase"])
     add("--keys-max", default["keys_max"], "maximum number of keys to load")
-    add("--memtables", default["memtables"], "bytes to load even beyond --keys-max", type=parse_size)
     add("--scan-clients", 32, "maximum clients for short scans; at most 128 MiB of rows are in flight")
     add("--scan-length", 100, "rows in each short scan")
-    add("--repetitions", 3, "maximum number of repetitions")
-    add("--minutes", default["minutes"], "time budget for all turns in --output")
-    add("--seconds", None, "measured time of each phase (default: derived from --minutes)", type=float)
-    add("--raw-seconds", 1.0, "measured time of each disk and loopback test")
-    add_load_options(add, warmup=0.5, settle=1, load_clients=default["load_clients"])
+    add("--repetitions", default["repetitions"], "number of repetitions")
+    add("--minutes", None, "start no further turn after this time (default: no limit)", type=float)
+    add("--seconds", PUBLISHED_SECONDS, "measured time of each phase")
+    add_load_options(add, warmup=1, settle=1, load_clients=128)

@@ -1,4 +1,4 @@
-"""Checks that paper.py runs the missing turns within its budget, and computes correct tables and reports.
+"""Checks that paper.py runs the missing turns, and computes correct tables and reports.
 
 The tests start no store. `report/testdata/bench.jsonl` contains invented results.
 """
@@ -46,21 +46,19 @@ class Turns(unittest.TestCase):
         chosen = options("bench", "--systems", "nezha,etcd", "--sizes", "1KiB,4KiB", *ONLY_SIZES)
         names = [(turn.repetition, turn.size, turn.system) for turn in plan.turns_of(chosen)]
         self.assertEqual(names[:3], [(0, 1024, "nezha"), (0, 1024, plan.RAW), (0, 1024, "etcd")])
-        self.assertEqual(names[6:9], [(1, 1024, "etcd"), (1, 1024, plan.RAW), (1, 1024, "nezha")])
-        self.assertEqual(len(names), 12)
+        self.assertEqual(names[6:9], [(1, 1024, "etcd"), (1, 1024, "nezha"), (1, 4096, "etcd")])
+        self.assertEqual(len(names), 10)
 
     def test_every_part_has_its_turns(self):
         turns = plan.turns_of(options("paper"))
         self.assertEqual({turn.part for turn in turns}, {"sizes", "scan", "ycsb", "time", "failover"})
         self.assertEqual(len(turns), len(set(turns)))
-        self.assertEqual({turn.repetition for turn in turns if turn.part == "time"}, {0})
+        self.assertEqual({turn.repetition for turn in turns if turn.part == "failover"}, {0})
 
-    def test_small_values_are_many_enough_to_leave_memtables(self):
+    def test_the_paper_loads_enough_for_compactions_to_show(self):
         chosen = options("paper")
-        keys = plan.keys_of(chosen, Turn("sizes", "nezha", 64, 0))
-        self.assertGreater(keys * (64 + 24), 128 << 20)
-        self.assertEqual(plan.keys_of(chosen, Turn("sizes", "nezha", 256, 0)), 500_000)
-        self.assertEqual(plan.keys_of(options("bench"), Turn("sizes", "nezha", 256, 0)), 100_000)
+        volumes = [size * plan.keys_of(chosen, Turn("sizes", "nezha", size, 0)) for size in chosen.sizes]
+        self.assertTrue(volumes[0] >= 2e9 and min(volumes[1:]) >= 4e9, volumes)
         memory = plan.keys_of(chosen, Turn("memory", "nezha", 16384, 0))
         self.assertGreater(memory * 16384, chosen.memory_limit)
 
@@ -74,39 +72,6 @@ class Turns(unittest.TestCase):
         self.assertEqual(plan.group_of(64, 1), 4096)
         self.assertEqual(plan.group_of(1024, 128), 128 << 10)
         self.assertEqual(plan.group_of(256 << 10, 128), 8 << 20)
-
-
-class Budget(unittest.TestCase):
-    def test_phases_get_shorter_before_repetitions_are_dropped(self):
-        chosen = options("bench", "--repetitions", "2")
-        turns, lengths = plan.turns_of(chosen), plan.Lengths(chosen)
-        at_most = lengths.total(turns, plan.LONGEST)
-        at_least = lengths.total(turns, plan.SHORTEST)
-        self.assertEqual(plan.divide(turns, lengths, at_most + 1), (plan.LONGEST, 2))
-        seconds, repetitions = plan.divide(turns, lengths, (at_most + at_least) / 2)
-        self.assertEqual(repetitions, 2)
-        self.assertTrue(plan.SHORTEST < seconds < plan.LONGEST)
-        self.assertLessEqual(lengths.total(turns, seconds), (at_most + at_least) / 2)
-        self.assertEqual(plan.divide(turns, lengths, at_least - 1)[1], 1)
-        self.assertEqual(plan.divide(turns, lengths, 1), (plan.SHORTEST, 1))
-
-    def test_the_defaults_fit_with_all_repetitions(self):
-        for mode, longest in [("paper", 64), ("bench", 21)]:
-            chosen = options(mode)
-            turns, lengths = plan.turns_of(chosen), plan.Lengths(chosen)
-            seconds, repetitions = plan.divide(turns, lengths, chosen.minutes * 60 * paper.PLANNED)
-            self.assertEqual(repetitions, chosen.repetitions)
-            self.assertLessEqual(lengths.total(turns, seconds), longest * 60)
-
-    def test_what_turns_took_replaces_the_guess(self):
-        chosen = options("bench")
-        turn = Turn("sizes", "nezha", 1024, 1)
-        lengths = plan.Lengths(chosen)
-        guess = lengths.overhead(turn)
-        lengths.learn(line(Turn("sizes", "etcd", 1024, 0), took=3.0, failed="it did not start"))
-        self.assertEqual(lengths.overhead(turn), guess)
-        lengths.learn(line(Turn("sizes", "etcd", 1024, 0), took=100.0, seconds=2.0))
-        self.assertAlmostEqual(lengths.overhead(turn), 100 - 3 * (2 + chosen.warmup))
 
 
 class Suite:
@@ -154,24 +119,22 @@ class Resumption(unittest.TestCase):
 
     def test_finished_turns_are_not_run_again(self):
         ran = self.go(self.chosen())
-        self.assertEqual(len(ran), 6)
+        self.assertEqual(len(ran), 5)
         lines = self.path.read_text().splitlines(keepends=True)
         # The suite was killed while it wrote the line of the third turn.
         self.path.write_text("".join(lines[:4]) + lines[4][:20])
         self.assertEqual(self.go(self.chosen()), ran[2:])
-        self.assertEqual(len(Results(self.path).of_kind("turn")), 6)
+        self.assertEqual(len(Results(self.path).of_kind("turn")), 5)
 
     def test_failed_turns_are_run_again(self):
         chosen = self.chosen("--systems", "nezha,etcd")
-        self.assertEqual(len(self.go(chosen)), 6)
+        self.assertEqual(len(self.go(chosen)), 5)
         self.assertEqual([turn.system for turn in self.go(chosen)], ["etcd", "etcd"])
 
     def test_one_part_runs_alone_and_the_others_can_follow(self):
         chosen = options("bench", "--output", str(self.path), "--only", "etcd")
         ran = self.go(chosen)
         self.assertEqual([turn.part for turn in ran], ["etcd"] * 18)
-        seconds = Results(self.path).of_kind("plan")[0]["seconds"]
-        self.assertLess(plan.Lengths(chosen).total(ran, seconds), 5 * 60)
         later = self.go(options("bench", "--output", str(self.path), "--only", "etcd", "sizes"))
         self.assertNotIn(ran[0], later)
         self.assertEqual(later[-1].part, "sizes")
@@ -183,15 +146,8 @@ class Resumption(unittest.TestCase):
         with self.assertRaisesRegex(Failed, "volume"):
             self.go(self.chosen("--volume", "1GiB"))
 
-    def test_the_budget_ends_a_run_and_counts_earlier_ones(self):
-        # Time for four turns of ten seconds, and less than the expected time of a fifth.
-        ran = self.go(self.chosen("--minutes", "0.75"))
-        self.assertEqual([turn.repetition for turn in ran], [0, 0, 0, 1])
-        dropped = Results(self.path).of_kind("dropped")
-        self.assertEqual(dropped[0]["turns"], 2)
-        # The same budget allows no further turn. A larger budget runs the skipped turns.
-        self.assertEqual(self.go(self.chosen("--minutes", "0.75")), [])
-        self.assertEqual(len(self.go(self.chosen("--minutes", "10"))), 2)
+    def test_a_time_limit_ends_a_run_and_the_next_one_continues(self):
+        self.assertEqual([len(self.go(self.chosen("--minutes", "0.4"))) for _ in range(3)], [3, 2, 0])
 
 
 class Arithmetic(unittest.TestCase):
@@ -214,13 +170,19 @@ class Arithmetic(unittest.TestCase):
 
     def test_what_is_missing_is_counted_once_and_not_when_it_was_made_up_for(self):
         turn, other = Turn("sizes", "nezha", 1024, 0), Turn("sizes", "etcd", 1024, 0)
-        lines = [line(turn, failed="no leader")] * 2 + [{"kind": "dropped", "turns": 7}]
-        found = figures.Figures(lines)
-        self.assertEqual((len(found.failures), found.dropped), (1, 7))
-        later = [put(turn, 1), line(other, failed="no leader"), {"kind": "dropped", "turns": 2}]
-        found = figures.Figures(lines + later)
-        self.assertEqual((len(found.failures), found.dropped), (1, 2))
-        self.assertEqual(figures.Figures(lines + [put(turn, 1)]).dropped, 0)
+        lines = [line(turn, failed="no leader")] * 2 + [line(other, failed="no leader")]
+        self.assertEqual(figures.Figures(lines).failures, {turn, other})
+        self.assertEqual(figures.Figures(lines + [put(turn, 1)]).failures, {other})
+
+    def test_short_phases_are_counted(self):
+        ops = {"load": {"seconds": 1}, "put": {"seconds": 9}, "get": {"seconds": 10}}
+        for part, expected in {"sizes": 1, "ycsb": 2}.items():
+            self.assertEqual(len(figures.Figures([line(Turn(part, "nezha", 1, 0), ops=ops)]).short_phases()), expected)
+
+    def test_the_progress_of_a_load_is_interpolated(self):
+        series = [{"at": 1, "ops": 100}, {"at": 2, "ops": 0}, {"at": 4, "ops": 100}, {"at": 4.1, "ops": 0}]
+        times = paper.progress_of(series)
+        self.assertEqual((len(times), times[0], times[9], times[10], times[19]), (20, 0.1, 1, 2.2, 4))
 
     def test_a_system_that_only_failed_is_told(self):
         etcd = Turn("memory", "etcd", 16384, 0)
@@ -254,10 +216,10 @@ class Arithmetic(unittest.TestCase):
         self.assertAlmostEqual(figures.Figures(lines).share_of_disk("nezha", 65536).middle, 0.75)
 
     def test_ratios_are_those_of_the_first_system(self):
-        lines = [put(Turn("sizes", "etcd-txn", 256, 0), 10), put(Turn("sizes", "nezha-txn", 256, 0), 30)]
+        lines = [put(Turn("sizes", "etcd", 256, 0), 10), put(Turn("sizes", "nezha-etcd", 256, 0), 30)]
         table = tables.ratio_table(figures.Figures(lines), "put")
-        self.assertEqual(table.title, "Puts: nezha-txn over each system")
-        self.assertEqual(table.rows[0][:2], ["etcd-txn", "3.00 (3.00-3.00)"])
+        self.assertEqual(table.title, "Puts: nezha-etcd over each system")
+        self.assertEqual(table.rows[0][:2], ["etcd", "3.00 (3.00-3.00)"])
 
     def test_failovers_have_a_median(self):
         found = figures.Figures([line(Turn("failover", "nezha", 0, 0), failovers=[1.0, 4.0, 1.5])])
@@ -269,7 +231,7 @@ class Measured(unittest.TestCase):
         processes = [{"cpu_us_per_op": us, "rss_peak_bytes": us} for us in (10.0, 20.0, None)]
         processes[2]["rss_peak_bytes"] = 5
         result = {"ops": 100, "ops_per_second": 50.0, "errors": {"Unavailable": 2}, "latency_us": {"p50": 7}}
-        found = stage.figures_of(result | {"processes": processes, "client_cpu_seconds": 1.0})
+        found = stage.figures_of(result | {"processes": processes, "client_cpu_seconds": 1.0, "seconds": 2})
         self.assertEqual((found["rate"], found["cpu_us"], found["rss_peak"]), (50, 30, 20))
         self.assertEqual((found["client_cpu_us"], found["errors"]), (10_000, 2))
 
@@ -313,7 +275,8 @@ class Parts(unittest.TestCase):
         self.cluster.directory = pathlib.Path(self.folder)
         self.cluster.pids.return_value = ["self"]
         self.cluster.written.return_value = [0]
-        self.cluster.cpu_seconds.return_value = 0
+        self.cluster.cpu_seconds.return_value = self.cluster.read.return_value = 0
+        self.cluster.nodes = range(3)
         self.limit = self.enterContext(mock.patch.object(paper, "MemoryLimit"))().__enter__()
         self.loads, self.limited, self.jobs, self.scanned = [], [], [], 1 << 30
 
@@ -328,8 +291,8 @@ class Parts(unittest.TestCase):
         self.loads.append(tuple(arguments[arguments.index(flag) + 1] for flag in ("--threads", "--members")))
         self.cluster.written.return_value = [100]
         result = dict.fromkeys("ops_per_second seconds bytes_put bytes_read client_cpu_seconds".split(), 100)
-        result |= {"ops": 1 << 30, "errors": {}, "processes": [{"cpu_us_per_op": 7, "rss_peak_bytes": 1}]}
-        return json.dumps(result | {"operations": dict.fromkeys(("INSERT", "READ", "SCAN"), LATENCY)})
+        result |= {"ops": 1 << 30, "series": [{"at": 1, "ops": 1}], "errors": {}, "processes": [{"cpu_us_per_op": 7, "rss_peak_bytes": 1}]}
+        return json.dumps(result | {"operations": dict.fromkeys(("INSERT", "READ", "SCAN", "UPDATE"), LATENCY)})
 
     def suite(self, mode):
         suite = paper.Suite(options(mode, "--work-dir", self.folder))
@@ -339,7 +302,7 @@ class Parts(unittest.TestCase):
     def turn(self, mode, part, system="nezha"):
         self.cluster.store, self.cluster.options, self.cluster.written.return_value = system, [], [0]
         turn = Turn(part, system, 1024, 0)
-        return line(turn, **self.suite(mode).turn(turn, 1))
+        return line(turn, **self.suite(mode).turn(turn, 1e-9))
 
     def test_the_history_is_off_only_next_to_the_baselines(self):
         for mode, expected in {"paper": ["--history=off"], "bench": []}.items():
@@ -352,16 +315,24 @@ class Parts(unittest.TestCase):
         self.assertNotIn("written_with_manual_gc", ours)
         theirs["ops"]["put-one"] |= {"rate": 50, "cpu_us": 9}
         rows = tables.tables(figures.Figures([ours, theirs]))[0].rows
-        self.assertEqual(rows[2], ["Puts", "etcd-client, one client at the leader", "2.00 (7 / 9 us)"])
+        self.assertEqual(rows[3], ["Puts", "etcd-client, one client at the leader", "2.00 (7 / 9 us)"])
 
     def test_the_claim_for_scans_uses_the_full_scan_with_the_memory_limit(self):
         ours, theirs = (self.turn("paper", "scan", system) for system in ("nezha", "original:paper"))
-        self.assertEqual(self.limited[:6], [False] * 3 + [True] * 3)
+        self.assertEqual(self.limited[:2], [False, True])
         ours["ops"]["scan"]["rate"] = 3 * theirs["ops"]["scan"]["rate"]
         found = figures.Figures([ours, theirs])
         self.assertAlmostEqual(claims.mean_ratios(found, "scan")[1].middle, 3)
         written = tables.tables(found)[-1]
         self.assertEqual(written.rows, [["nezha", "1.00 (2.00)"], ["original:paper", "1.00"]])
+
+    def test_the_puts_of_the_paper_are_the_load(self):
+        self.turn("paper", "sizes")
+        self.assertEqual(len(self.loads), 3, "load, gets and scans")
+
+    def test_a_load_needs_free_space(self):
+        with self.assertRaisesRegex(Failed, "GiB needed"):
+            paper.Suite(options("paper", "--work-dir", self.folder)).loaded(self.cluster, 1 << 30, 1 << 30)
 
     def test_an_incomplete_scan_fails(self):
         self.scanned = 1000
@@ -406,6 +377,16 @@ class Page(unittest.TestCase):
         self.assertRegex(page.split("<img")[1], '^ alt="The paper.*s three results"')
         for outside in ["http://", "https://", "<script", "src=\"/", "@import"]:
             self.assertNotIn(outside, page)
+
+    def test_the_ratio_is_plotted_over_the_volume(self):
+        from report import plots
+
+        lines = [{"kind": "plan", "fixed": {"puts": "load"}}]
+        for system, progress in {"nezha": [1, 2], "original:paper": [2, 12]}.items():
+            ops = {"put": LATENCY}
+            lines.append(line(Turn("sizes", system, 1000, 0), keys=4e6, progress=progress, ops=ops, written=[1]))
+        drawn = plots.over_volume(figures.Figures(lines)).axes[0].lines[0]
+        self.assertEqual(drawn.get_xydata().tolist(), [[2, 2], [4, 6]])
 
     def test_no_results_are_an_error_that_says_what_to_run(self):
         with tempfile.TemporaryDirectory() as folder:

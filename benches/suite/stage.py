@@ -26,7 +26,7 @@ OPERATIONS = {
 # Number of keys for puts that end after a time.
 UNLIMITED = 1 << 40
 # Time limit for loading keys, in seconds.
-LOAD_LIMIT = 600
+LOAD_LIMIT = 3600
 # Maximum bytes of values in flight during a load. More clients load small values, which would otherwise take
 # most of the time.
 LOADED_BYTES = 512 * KIB
@@ -38,9 +38,6 @@ SYSTEMS = {
     # Through the etcd API.
     "nezha-etcd": (clusters.Nezha, "etcd"),
     "etcd": (clusters.Etcd, "etcd"),
-    # Each put is a transaction of one compare and two puts.
-    "nezha-txn": (clusters.Nezha, "etcd-txn"),
-    "etcd-txn": (clusters.Etcd, "etcd-txn"),
 }
 
 
@@ -76,7 +73,7 @@ class Stage:
             case _:
                 raise Failed(f"unknown system {system}: choose {', '.join(SYSTEMS)} or SYSTEM:SETTINGS")
         if kind is clusters.Etcd:
-            binary = self.options.etcd or clusters.find_etcd(self.work / "cache")
+            binary, options = self.options.etcd or clusters.find_etcd(self.work / "cache"), []
         else:
             binary = self.program(program)
         cluster = kind(binary, self.work / "data" / system.replace(":", "-"), node_count)
@@ -109,13 +106,11 @@ class Stage:
         """As `run`, but parses the output."""
         return json.loads(self.run(*arguments, **options))
 
-    def check_disk(self):
-        used = clusters.tree_bytes(self.work)
-        limit = self.options.disk_limit_gib * GIB
-        if used > limit:
-            raise Failed(f"{self.work} uses {used / GIB:.1f} GiB, more than --disk-limit-gib")
-        if shutil.disk_usage(self.work).free < 4 * GIB:
-            raise Failed(f"less than 4 GiB free on the disk of {self.work}")
+    def check_disk(self, needed=0):
+        """Raises Failed unless the disk has `needed` free bytes, and a reserve."""
+        free, needed = shutil.disk_usage(self.work).free, needed + 4 * GIB
+        if free < needed:
+            raise Failed(f"{free / GIB:.0f} GiB free in {self.work}, {needed / GIB:.0f} GiB needed: choose another --work-dir")
 
     def ycsb(self, cluster, phase, clients, properties, warmup=None):
         """Runs one phase of YCSB; returns its JSON, with the latencies of each series in `latency_us`."""
@@ -132,11 +127,14 @@ class Stage:
         """Measures one of OPERATIONS with values of `size` bytes; returns the JSON, with MB/s added."""
         phase, series, fixed = OPERATIONS[operation]
         properties |= {"recordcount": keys, "fieldcount": 1, "fieldlength": size, "maxexecutiontime": seconds}
+        read = cluster.read()
         result = self.ycsb(cluster, [phase], clients, fixed | properties, warmup)
+        measured_share = result["seconds"] / (result["seconds"] + result.get("warmup_seconds", 0))
         value_bytes = result["bytes_read"] or result["ops"] * size
         return result | {
             "latency_us": result["latency_us"][series],
             "mb_per_second": value_bytes / 1e6 / result["seconds"],
+            "disk_read": (cluster.read() - read) / max(value_bytes, 1) * measured_share,
         }
 
     def fill(self, cluster, size, first, end, **properties):
@@ -162,8 +160,7 @@ class Stage:
         arguments += ["-H", "content-type: application/grpc", "-H", "te: trailers"]
 
         def counters():
-            read = clusters.proc_value(cluster.pids()[0], "io", "read_bytes:")
-            return time.monotonic(), cluster.cpu_seconds(), read
+            return time.monotonic(), cluster.cpu_seconds(), cluster.read()
 
         before = counters()
         output = self.run("h2load", [*arguments, f"http://{cluster.endpoint(0)}/nezha.v1.KvService/Scan"])
@@ -183,7 +180,9 @@ def figures_of(result):
     """Returns the metrics of one phase that the results file contains."""
     return {
         "rate": result["ops_per_second"],
+        "seconds": result["seconds"],
         "mb": result.get("mb_per_second"),
+        "disk_read": result.get("disk_read"),
         "latency_us": result["latency_us"],
         "cpu_us": sum(process["cpu_us_per_op"] or 0 for process in result["processes"]),
         "client_cpu_us": result["client_cpu_seconds"] * 1e6 / max(result["ops"], 1),
@@ -200,4 +199,3 @@ def add_load_options(add, warmup, settle, load_clients):
     add("--members", "leader", "members that clients of the etcd API call", choices=["leader", "all"])
     add("--warmup", float(warmup), "seconds of load before each measurement")
     add("--settle", float(settle), "seconds to wait after a load or a restart")
-    add("--disk-limit-gib", 40.0, "maximum size of --work-dir")

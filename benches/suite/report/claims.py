@@ -29,8 +29,10 @@ SETTINGS = {
 MAIN_RESULTS = {op: claim for op, above, below, claim in PAPER if (above, below) == ("nezha", "original")}
 
 
-def source_of(figures, op):
+def source_of(figures, op, system="nezha"):
     """Returns the part that measures an operation, and its name. Short scans replace a missing full scan."""
+    if op == "put" and not any(name.partition(":")[0] == system for name in figures.systems()):
+        return "ycsb", "YCSB load"
     if op != "scan":
         return "sizes", op
     return ("scan", "full scan from the disk") if figures.sizes("scan") else ("sizes", "short scan")
@@ -42,10 +44,10 @@ def sizes_of(figures, part):
 
 def mean_ratios(figures, op, above="nezha", below="original"):
     """Returns the mean ratio, or None, for each combination in SETTINGS."""
-    part, _ = source_of(figures, op)
-    sizes = sizes_of(figures, part)
+    part, _ = source_of(figures, op, above)
+    sizes, read = sizes_of(figures, part), of("load" if part == "ycsb" else op, "rate")
     return [
-        figures.mean_ratio(under(above, first), under(below, second), sizes, of(op, "rate"), part)
+        figures.mean_ratio(under(above, first), under(below, second), sizes, read, part)
         for first, second in SETTINGS.values()
     ]
 
@@ -56,13 +58,13 @@ def of_the_paper(figures):
     for op, above, below, claim in PAPER:
         ours = mean_ratios(figures, op, above, below)
         if any(ours):
-            part, name = source_of(figures, op)
+            part, name = source_of(figures, op, above)
             sizes = ", ".join(map(size_name, sizes_of(figures, part)))
             rows.append([f"{name}: {above} over {below}", f"{claim:.3f}", *map(text_of, ours), sizes])
     note = (
         "Geometric means over the value sizes, with the extremes of single repetitions "
-        "in brackets. The paper's prototype never syncs, reads without consensus, and ran on other machines. "
-        "Here, all systems sync and serve linearizable reads."
+        "in brackets. The paper loads 100 GB. Its prototype never syncs, reads without consensus, and ran on other "
+        "machines. Here, all systems sync and serve linearizable reads."
     )
     columns = ["what", "the paper", *SETTINGS, "value sizes"]
     return Table("The paper's claims", note, columns, rows) if rows else None

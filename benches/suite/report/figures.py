@@ -8,11 +8,11 @@ import dataclasses
 import math
 
 from clusters import NODES
-from plan import RAW, turn_of
+from plan import PUBLISHED_SECONDS, RAW, turn_of
 from units import median, size_name
 
 # Order of the systems in tables and plots. Other systems follow, sorted by name.
-ORDER = ["nezha", "nezha-unary", "nezha-etcd", "nezha-txn", "nezha:paper", "nezha-nogc"]
+ORDER = ["nezha", "nezha-unary", "nezha-etcd", "nezha:paper", "nezha-nogc"]
 ORDER += ["original", "original-synced", "pasv", "dwisckey", "etcd"]
 
 
@@ -54,16 +54,11 @@ class Figures:
         self.plan = next((line for line in lines if line.get("kind") == "plan"), {})
         # The results of scale.py.
         self.by_keys = sorted((line for line in lines if line.get("kind") == "keys"), key=lambda x: x["keys"])
-        # Turns that the last run skipped. A later turn resets them, because that run had more time.
-        self.dropped = 0
         self.cells = {}
         # Failed turns without a later success.
         self.failures = set()
         for line in lines:
-            if line.get("kind") == "dropped":
-                self.dropped = line["turns"]
             if line.get("kind") == "turn":
-                self.dropped = 0
                 turn = turn_of(line)
                 cell = self.cells.setdefault((turn.part, turn.system, turn.size), {})
                 if "failed" in line:
@@ -75,6 +70,16 @@ class Figures:
     def option(self, name):
         """Returns an option that all turns share, or None."""
         return self.plan.get("fixed", {}).get(name)
+
+    def short_phases(self):
+        """Returns the names of the phases in the tables that were too short to publish."""
+        return sorted({
+            f"{part} {size_name(size)} {system} {name}"
+            for (part, system, size), cell in self.cells.items()
+            for turn in cell.values()
+            for name, op in turn.get("ops", {}).items()
+            if op.get("seconds", turn["seconds"]) < PUBLISHED_SECONDS and (name != "load" or part == "ycsb")
+        })
 
     def systems(self, part="sizes"):
         """Returns the systems that have results, in the order of the tables."""

@@ -1,14 +1,16 @@
 """Draws the plots of a results file as SVG and PNG."""
 
+import itertools
+
 import matplotlib.pyplot as plt
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
 from clusters import NODES
-from plan import PHASES, RAW
+from plan import ETCD_SYSTEMS, PHASES, RAW
 from report.claims import MAIN_RESULTS, SETTINGS, mean_ratios, source_of, under
 from report.figures import highest, latency, median_of_turns, of
 from report.page import Section, svg
-from report.tables import TITLES
+from report.tables import ETCD_PHASES, TITLES
 from units import MIB, median, size_name
 
 # Okabe and Ito's palette, which suits any kind of colour vision. Markers distinguish systems without colour.
@@ -22,6 +24,7 @@ STYLES = {
     "dwisckey": ("#CC79A7", "X"),
     "etcd": ("#555555", "*"),
 }
+SHADES = ("#56B4E9", "#0072B2", "#E69F00")
 OTHER = ("#000000", "h")
 QUANTILES = {"p50": "50", "p90": "90", "p99": "99", "p999": "99.9", "max": "max"}
 # Value size of the plots that show only one.
@@ -95,15 +98,17 @@ def panels(count, width=4.2, height=3.6):
     return figure, list(axes[0])
 
 
-def by_size(figures, wanted, additions=None):
+def by_size(figures, wanted, additions=None, empty_panels=0):
     """Plots the systems by value size, with one panel per (title, label, read, is_logarithmic).
 
     Returns None without results. `additions` maps the title of a panel to a function that adds lines to it.
+    The figure starts with `empty_panels`, which the caller fills.
     """
     systems, sizes = figures.systems(), figures.sizes()
     if not systems:
         return None
-    figure, axes = panels(len(wanted))
+    figure, axes = panels(empty_panels + len(wanted), width=3.2 if empty_panels else 4.2)
+    axes = axes[empty_panels:]
     for axis, (title, label, read, is_logarithmic) in zip(axes, wanted):
         for system in systems:
             points = [(size, figures.middle("sizes", system, size, read)) for size in sizes]
@@ -161,7 +166,7 @@ def main_results(figures):
     figure, axes = panels(len(ours), width=3.4)
     for axis, (op, means) in zip(axes, ours.items()):
         axis.bar_label(axis.bar(0, MAIN_RESULTS[op], color="#999999", label="the paper"), fmt="%.4g")
-        bars = [bar for bar in zip(means, SETTINGS.values(), ("#56B4E9", "#E69F00", "#0072B2")) if bar[0]]
+        bars = [bar for bar in zip(means, SETTINGS.values(), SHADES) if bar[0]]
         for x, (mean, (above, below), colour) in enumerate(bars, 1):
             label = f"{under('nezha', above)} over {under('original', below)}"
             bar = axis.bar(x, mean.middle, yerr=error_bars([mean]), capsize=3, color=colour, label=label)
@@ -170,6 +175,48 @@ def main_results(figures):
         axis.margins(y=0.1)
         axis.set(title=source_of(figures, op)[1].capitalize(), ylabel="relative throughput", xticks=[])
     legend_below(figure, axes)
+    return figure
+
+
+def next_to_etcd(figures):
+    """Plots the throughput of Nezha divided by that of etcd, with etcd's client on both."""
+    sizes = figures.sizes("etcd")
+    if not sizes:
+        return None
+    figure, (axis,) = panels(1, width=10)
+    for at, (size, colour) in enumerate(zip(sizes, itertools.cycle(SHADES))):
+        found = [figures.ratio("etcd", *ETCD_SYSTEMS, size, of(phase, "rate")) for phase in ETCD_PHASES]
+        xs = [x + (at - (len(sizes) - 1) / 2) * 0.8 / len(sizes) for x, ratio in enumerate(found) if ratio]
+        found = list(filter(None, found))
+        style_ = {"color": colour, "capsize": 2, "label": f"values of {size_name(size)}"}
+        bars = axis.bar(xs, [ratio.middle for ratio in found], 0.75 / len(sizes), yerr=error_bars(found), **style_)
+        axis.bar_label(bars, fmt="%.1f", padding=2)
+    axis.axhline(1, color="black", linewidth=0.8, label="etcd")
+    axis.set_xticks(range(len(ETCD_PHASES)), map("\n".join, ETCD_PHASES.values()))
+    axis.set_ylabel("throughput of Nezha divided by that of etcd")
+    axis.grid(axis="x", visible=False)
+    legend_below(figure, [axis])
+    return figure
+
+
+def over_volume(figures):
+    """Plots the ratio of the throughputs over the loaded volume, next to p99 and the written bytes."""
+    if figures.option("puts") != "load":
+        return None
+    wanted = [("Latency of the load", "99th percentile, ms", latency("put", "p99"), True)]
+    wanted += [("Write amplification", "bytes written per logical byte", highest("written"), False)]
+    if not (figure := by_size(figures, wanted, empty_panels=2)):
+        return None
+    for axis, below in zip(figure.axes, ("original:paper", "original:tuned")):
+        for size in figures.sizes():
+            for turn in list(figures.turns("sizes", below, size).values())[:1]:
+                steps = range(len(turn["progress"]))
+                found = [figures.ratio("sizes", below, "nezha", size, lambda turn: turn["progress"][at]) for at in steps]
+                volumes = [turn["keys"] * size / 1e9 * (at + 1) / len(steps) for at in steps]
+                axis.plot(volumes, [ratio and ratio.middle for ratio in found], label=size_name(size))
+        axis.axhline(MAIN_RESULTS["put"], color="black", linestyle=":", label="the paper, at 100 GB")
+        axis.set(title=f"nezha over {below}", xlabel="loaded so far, GB", ylabel="relative throughput", ylim=(0, None))
+    figure.axes[0].legend(fontsize=8, ncol=2)
     return figure
 
 
@@ -258,7 +305,7 @@ def over_time(figures):
     runs = []
     for system in figures.systems("time"):
         for size in figures.sizes("time"):
-            runs += [(system, size, turn["series"]) for turn in figures.turns("time", system, size).values()]
+            runs += [(system, size, turn["series"]) for turn in figures.turns("time", system, size).values()][:1]
     if not runs:
         return None
     figure, axes = plt.subplots(
@@ -320,7 +367,9 @@ def many_keys(figures):
 
 
 PLOTS = {
+    "etcd": ("Nezha next to etcd", next_to_etcd),
     "paper": ("The paper's three results", main_results),
+    "volume": ("Loads over their volume; the paper loads 100 GB", over_volume),
     "throughput": ("Throughput by value size", throughput),
     "bandwidth": ("Throughput in bytes", bandwidth),
     "ratios": ("Throughput relative to the classic store", ratios),

@@ -6,6 +6,15 @@ from report.figures import Spread, Table, by_system, highest, latency, of, text_
 from units import number, size_name
 
 TITLES = {"put": "Puts", "get": "Linearizable gets", "scan": "Short scans"}
+# The title and the clients of each phase with etcd's client.
+MANY, ONE = "many clients on all members", "one client at the leader"
+ETCD_PHASES = {
+    "put": ("Puts", MANY),
+    "txn": ("Transactions of Kubernetes", MANY),
+    "get": ("Linearizable gets", MANY),
+    "put-one": ("Puts", ONE),
+    "get-one": ("Linearizable gets", ONE),
+}
 FULL_SCANS = {"scan": "Full scan from the disk", "scan-cached": "Full scan from the page cache"}
 
 
@@ -38,9 +47,11 @@ def tables(figures):
 
 def etcd_client(figures):
     """Returns the first table of README: both stores through etcd's client."""
-    system, many = ETCD_SYSTEMS[0], f"etcd-client, {figures.option('clients')} clients on all members"
-    one = "etcd-client, one client at the leader"
-    rows = [("put", many, system), ("get", many, system), ("put-one", one, system), ("get-one", one, system)]
+    count = str(figures.option("clients"))
+    rows = [
+        (phase, title, f"etcd-client, {clients.replace('many', count)}", ETCD_SYSTEMS[0])
+        for phase, (title, clients) in ETCD_PHASES.items()
+    ]
     return over_etcd(figures, "etcd", "etcd's client", "Both stores use the Rust crate etcd-client.", rows)
 
 
@@ -49,11 +60,12 @@ def nezha_client(figures):
     stream, unary = "Nezha's Rust client, shared streams", "Nezha's Rust client, one call each"
     rows = [("put", stream, "nezha"), ("put", unary, "nezha-unary")]
     rows += [("get", stream, "nezha"), ("get", unary, "nezha-unary"), ("scan", unary, "nezha")]
+    rows = [(op, TITLES[op], client, system) for op, client, system in rows]
     return over_etcd(figures, "sizes", "Nezha's client", "etcd uses the Rust crate etcd-client.", rows)
 
 
 def over_etcd(figures, part, title, note, wanted):
-    """Returns a table of ratios to etcd and of CPU times, with a row for each (phase, client, system)."""
+    """Returns a table of ratios to etcd and of CPU times, with a row for each (phase, title, client, system)."""
 
     def cell(phase, system, size):
         ratio = figures.ratio(part, system, "etcd", size, of(phase, "rate"))
@@ -62,8 +74,7 @@ def over_etcd(figures, part, title, note, wanted):
 
     sizes = figures.sizes(part)
     rows = [
-        [TITLES[phase.removesuffix("-one")], client, *(cell(phase, system, size) for size in sizes)]
-        for phase, client, system in wanted
+        [name, client, *(cell(phase, system, size) for size in sizes)] for phase, name, client, system in wanted
     ]
     rows = [row for row in rows if any(text != "-" for text in row[2:])]
     note += (
@@ -96,8 +107,7 @@ def written(figures, part, title):
     note = (
         "For the node that wrote most, from the start of the load until the nodes are idle. A figure in "
         "brackets also includes the manual gc before the reads. The load writes each key once, and the "
-        "kernel counts whole pages. Values below 4 KiB are loaded by load_clients clients; larger groups "
-        "reduce the written bytes."
+        "kernel counts whole pages."
     )
     return by_system(figures, title, note, cell, part)
 
@@ -108,9 +118,13 @@ def rates(figures, op):
         if rate is None:
             return "-"
         p99 = figures.middle("sizes", system, size, latency(op, "p99"))
-        return f"{number(rate, 1)} (p99 {number(p99, 1)} ms)"
+        read = figures.middle("sizes", system, size, of(op, "disk_read"))
+        source = "" if op == "put" or read is None else ", page cache" if read < 0.01 else f", disk {read:.2f}"
+        return f"{number(rate, 1)} (p99 {number(p99, 1)} ms{source})"
 
     note = "Medians, with the median of the 99th percentiles in brackets."
+    if op != "put":
+        note += " `disk` is the number of bytes that the nodes read from the disk per byte of values."
     return by_system(figures, f"{TITLES[op]} per second", note, cell)
 
 
@@ -226,15 +240,22 @@ def overwrites(figures):
         "p99 ms": latency("overwrite", "p99"),
         "bytes written per logical byte": highest("rewritten"),
         "highest used share of the space limit": fullest,
+        "errors": of("overwrite", "errors"),
     }
+    systems, compared = figures.systems("time"), list(metrics)[:2]
     rows = [
         [system, size_name(size)]
         + [number(figures.middle("time", system, size, read)) for read in metrics.values()]
+        + [text_of(figures.ratio("time", system, systems[-1], size, metrics[name])) for name in compared]
         for size in figures.sizes("time")
-        for system in figures.systems("time")
+        for system in systems
     ]
-    note = "Overwrites of random keys while gc runs. The bytes are those of the node that wrote most."
-    return Table("Overwrites", note, ["system", "value", *metrics], rows) if rows else None
+    note = (
+        "Overwrites of random keys while gc and compactions run. With etcd's client, both stores compact their "
+        "history. The bytes are those of the node that wrote most. The ratios are those to the last system."
+    )
+    columns = ["system", "value", *metrics, "ratio of puts", "ratio of p99"]
+    return Table("Overwrites", note, columns, rows) if rows else None
 
 
 def failovers(figures):

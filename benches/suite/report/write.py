@@ -12,8 +12,9 @@ def write(results, tables, method, directory):
     figures = Figures(results.lines)
     fixed = figures.plan["fixed"]
     summary = []
-    if figures.dropped:
-        summary.append(f"{figures.dropped} turns were skipped because the time budget was used up.")
+    if short := figures.short_phases():
+        summary.append(f"{len(short)} phases took less than ten seconds, such as {', '.join(short[:3])}.")
+        summary.append("Raise --seconds, --volume or --ycsb-volume before you publish their results.")
     if figures.failures:
         summary.append(f"{len(figures.failures)} turns failed and have no results.")
     summary.append("Compare ratios, not absolute figures, with other machines.")

@@ -1,16 +1,23 @@
 //! Driver for the etcd v3 API, through the crate etcd-client.
 
+use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_client::{Client, Compare, CompareOp, ConnectOptions, Error, GetOptions, KvClient, Txn, TxnOp};
+use etcd_client::{
+    Client, Compare, CompareOp, ConnectOptions, Error, GetOptions, KvClient, Txn, TxnOp, TxnOpResponse,
+};
 use nezha_ycsb::{Consistency, Driver, NOT_CONNECTED, OpError, ScannedRecord, YcsbArgs};
+use parking_lot::Mutex;
 use tonic::Code;
 use tonic_types::StatusExt;
 
 /// etcd answers a scan with one message: enough for 100 values of 1 MiB.
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Revisions = Arc<Mutex<HashMap<Bytes, i64>>>;
 
 /// The members that the clients call until an operation fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
@@ -21,7 +28,7 @@ pub enum Members {
     All,
 }
 
-/// One client of the etcd API. It never retries.
+/// One client of the etcd API. It never retries after an error.
 #[derive(Clone)]
 pub struct EtcdDriver {
     /// One stub per endpoint.
@@ -29,8 +36,8 @@ pub struct EtcdDriver {
     /// Index of the stub in use.
     current: usize,
     consistency: Consistency,
-    /// Whether each write is a transaction.
-    in_txn: bool,
+    /// The last known revision of each key, if each write is a transaction. All clients share them.
+    revisions: Option<Revisions>,
 }
 
 impl EtcdDriver {
@@ -45,7 +52,7 @@ impl EtcdDriver {
             Members::Leader => vec![find_leader(endpoints).await?],
             Members::All => (0..endpoints.len()).collect(),
         };
-        let mut drivers = Vec::new();
+        let (mut drivers, revisions) = (Vec::new(), in_txn.then(Revisions::default));
         for _ in 0..args.connections {
             let mut stubs = Vec::new();
             for endpoint in endpoints {
@@ -56,7 +63,7 @@ impl EtcdDriver {
                 stubs: stubs.clone(),
                 current,
                 consistency: args.consistency,
-                in_txn,
+                revisions: revisions.clone(),
             }));
         }
         Ok(drivers)
@@ -64,6 +71,27 @@ impl EtcdDriver {
 
     fn stub(&mut self) -> &mut KvClient {
         &mut self.stubs[self.current]
+    }
+
+    /// Writes as the API server of Kubernetes does: only if the key has the known revision, and again with
+    /// the current revision after a conflict.
+    async fn update(&mut self, key: Bytes, value: Bytes, revisions: Revisions) -> Result<(), Error> {
+        loop {
+            let known = revisions.lock().get(&key).copied().unwrap_or(0);
+            let txn = Txn::new()
+                .when([Compare::mod_revision(&key[..], CompareOp::Equal, known)])
+                .and_then([TxnOp::put(&key[..], &value[..], None)])
+                .or_else([TxnOp::get(&key[..], None)]);
+            let response = self.stub().txn(txn).await?;
+            let current = match response.op_responses().first() {
+                Some(TxnOpResponse::Get(read)) => read.kvs().first().map(|row| row.mod_revision()),
+                _ => response.header().map(|header| header.revision()),
+            };
+            revisions.lock().insert(key.clone(), current.unwrap_or(0));
+            if response.succeeded() {
+                return Ok(());
+            }
+        }
     }
 
     fn options(&self) -> GetOptions {
@@ -89,14 +117,6 @@ async fn find_leader(endpoints: &[String]) -> Result<usize, Error> {
         }
     }
     Ok(0)
-}
-
-/// A transaction of one compare, which always holds, and two puts. No table contains the key of the copy.
-fn put_with_copy(key: &[u8], value: &[u8]) -> Txn {
-    let copy = [b"copy:", key].concat();
-    Txn::new()
-        .when([Compare::version(key, CompareOp::NotEqual, -1)])
-        .and_then([TxnOp::put(key, value, None), TxnOp::put(copy, value, None)])
 }
 
 fn error_of(error: &Error, write: bool) -> OpError {
@@ -147,10 +167,9 @@ fn error_of_status(status: &tonic::Status, write: bool) -> OpError {
 
 impl Driver for EtcdDriver {
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), OpError> {
-        let answer = if self.in_txn {
-            self.stub().txn(put_with_copy(&key, &value)).await.map(|_| ())
-        } else {
-            self.stub().put(key, value, None).await.map(|_| ())
+        let answer = match self.revisions.clone() {
+            Some(revisions) => self.update(key, value, revisions).await,
+            None => self.stub().put(key, value, None).await.map(|_| ()),
         };
         answer.map_err(|error| error_of(&error, true))
     }
@@ -185,8 +204,6 @@ impl Driver for EtcdDriver {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashMap;
-
     use tonic::Status;
     use tonic_types::ErrorDetails;
 

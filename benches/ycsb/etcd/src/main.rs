@@ -20,7 +20,7 @@ enum DriverKind {
     NezhaUnary,
     /// etcd 3, or Nezha through the etcd API.
     Etcd,
-    /// As etcd, but each write is a transaction that compares a version and puts the record and a copy of it.
+    /// As etcd, but each write is a transaction that compares a revision and puts, as in Kubernetes.
     EtcdTxn,
 }
 
