@@ -192,7 +192,7 @@ def next_to_etcd(figures):
         bars = axis.bar(xs, [ratio.middle for ratio in found], 0.75 / len(sizes), yerr=error_bars(found), **style_)
         axis.bar_label(bars, fmt="%.1f", padding=2)
     axis.axhline(1, color="black", linewidth=0.8, label="etcd")
-    axis.set_xticks(range(len(ETCD_PHASES)), map("\n".join, ETCD_PHASES.values()))
+    axis.set_xticks(range(len(ETCD_PHASES)), ["\n".join(names).replace(" on ", "\non ") for names in ETCD_PHASES.values()])
     axis.set_ylabel("throughput of Nezha divided by that of etcd")
     axis.grid(axis="x", visible=False)
     legend_below(figure, [axis])

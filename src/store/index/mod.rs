@@ -37,7 +37,6 @@ pub use format::{decode_entry, put_entry};
 pub use history_state::{Bucket, BucketSegment, HistoryState, HistoryWrites};
 pub use map::MapIndex;
 pub(crate) use nonblocking::MemoryOnly;
-pub use nonblocking::NonBlockingIndex;
 pub use rocks::{RocksIndex, RocksOptions, block_cache};
 
 /// Maximum key size in bytes.
@@ -543,6 +542,20 @@ pub trait Index: Send + Sync {
 
     /// Returns the live bytes of each segment as of the last flush.
     fn flushed_live_bytes(&self) -> BTreeMap<SegmentId, u64>;
+}
+
+/// The calls of an engine that fail with `WouldBlock` instead of waiting for the disk, and then change
+/// nothing. They may wait for a lock of the engine, which RocksDB holds on rare occasions while it lists a
+/// directory.
+pub trait NonBlockingIndex: Index {
+    /// Like [`Index::get`].
+    fn get_nonblocking(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError>;
+
+    /// Like [`Index::system_row`].
+    fn system_row_nonblocking(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError>;
+
+    /// Like [`Index::commit`].
+    fn commit_nonblocking(&self, set: WriteSet) -> Result<(), IndexError>;
 }
 
 impl dyn Index + '_ {

@@ -5,21 +5,9 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use nezha_vlog::{LogId, SegmentId};
 
-use super::{AppliedState, BucketSegment, Index, IndexEntry, IndexError, IndexView, WriteSet};
-
-/// The calls of an engine that fail with `WouldBlock` instead of waiting for the disk, and then change
-/// nothing. They may wait for a lock of the engine, which RocksDB holds on rare occasions while it lists a
-/// directory.
-pub trait NonBlockingIndex: Index {
-    /// Like [`Index::get`].
-    fn get_nonblocking(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError>;
-
-    /// Like [`Index::system_row`].
-    fn system_row_nonblocking(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError>;
-
-    /// Like [`Index::commit`].
-    fn commit_nonblocking(&self, set: WriteSet) -> Result<(), IndexError>;
-}
+use super::{
+    AppliedState, BucketSegment, Index, IndexEntry, IndexError, IndexView, NonBlockingIndex, WriteSet,
+};
 
 /// An index whose calls fail with `WouldBlock` if they might wait for the disk.
 pub(crate) struct MemoryOnly<'a>(pub(crate) &'a dyn NonBlockingIndex);
