@@ -172,6 +172,7 @@ impl Runner<'_> {
                 // A full disk may prevent a start, but must not end a running process.
                 self.count_fault(name);
                 let position = self.resolve(*target);
+                self.may_exit[position] |= self.hosts[position].running().is_none();
                 self.hosts[position].disk().fill(FULL_DISK_FREE_BYTES);
                 self.after(*duration, Scheduled::FreeDisk(position));
             }
