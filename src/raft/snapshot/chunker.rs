@@ -87,13 +87,22 @@ impl SnapshotStream {
         self
     }
 
+    /// Records that the receiver has made progress, so that it keeps its pin.
+    pub(super) fn record_progress(&self) {
+        if let Some(receiver) = self.receiver {
+            self.pin.record_progress(receiver);
+        }
+    }
+
+    /// Whether the transfer must end, because its receiver is idle and writes need the pinned space.
+    pub(super) fn is_released(&self) -> bool {
+        self.pin.is_released()
+    }
+
     /// Returns the bytes of the next chunk; None at the end.
     ///
     /// Errors: corruption, with file and offset. Corrupt records are never returned.
     pub async fn next_chunk(&mut self) -> io::Result<Option<Bytes>> {
-        if let Some(receiver) = self.receiver {
-            self.pin.set_receiver(receiver);
-        }
         self.chunks.recv().await.transpose()
     }
 }

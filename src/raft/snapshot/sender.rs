@@ -149,6 +149,7 @@ impl<'a> SnapshotSender<'a> {
     }
 
     async fn run_connection(&mut self) -> Result<Vote, ConnectionError> {
+        self.check_pin()?;
         let timeouts = self.limits.timeouts;
         let (parts, outbound) = mpsc::channel(1);
         let header = peer::SnapshotHeader {
@@ -172,6 +173,7 @@ impl<'a> SnapshotSender<'a> {
             last_sent: Instant::now(),
         };
         loop {
+            self.check_pin()?;
             let now = Instant::now();
             let keep_alive_at = connection.last_sent + timeouts.keep_alive;
             let can_send = !connection.is_send_closed && (self.has_part(&connection) || now >= keep_alive_at);
@@ -213,6 +215,23 @@ impl<'a> SnapshotSender<'a> {
         }
     }
 
+    fn record_progress(&mut self) {
+        self.failing_since = None;
+        self.stream.record_progress();
+    }
+
+    /// Errors: the receiver has lost its pin.
+    fn check_pin(&self) -> Result<(), ConnectionError> {
+        if !self.stream.is_released() {
+            return Ok(());
+        }
+        let error = io::Error::other("the receiver makes no progress, and writes need the pinned space");
+        tracing::warn!(peer = self.client.target(), %error, "snapshot transfer aborted");
+        Err(ConnectionError::Abort(StreamingError::Unreachable(
+            Unreachable::new(&error),
+        )))
+    }
+
     fn has_part(&self, connection: &OutgoingStream) -> bool {
         let has_end = self.is_read && !connection.end_sent;
         connection
@@ -236,7 +255,7 @@ impl<'a> SnapshotSender<'a> {
             tracing::error!(%error, "reading the snapshot failed, aborting the transfer");
             ConnectionError::Abort(StreamingError::Unreachable(Unreachable::new(&error)))
         };
-        self.failing_since = None;
+        self.record_progress();
         let Some(data) = read.map_err(read_failed)? else {
             self.is_read = true;
             return Ok(());
@@ -278,17 +297,20 @@ impl<'a> SnapshotSender<'a> {
                     )));
                 }
                 if self.window.acknowledge(staged).map_err(malformed)? {
-                    self.failing_since = None;
+                    self.record_progress();
                 }
                 connection.next_chunk.get_or_insert(staged);
             }
             Progress::Installing(_) => {
                 let chunks = self.window.next_number();
                 self.window.acknowledge(chunks).map_err(malformed)?;
-                self.failing_since = None;
+                self.record_progress();
                 connection.next_chunk = Some(chunks);
                 connection.end_sent = true;
             }
+        }
+        if is_first && !is_reconnect {
+            self.stream.record_progress();
         }
         if is_first {
             self.reconnects += u64::from(is_reconnect);

@@ -9,6 +9,8 @@ use parking_lot::{Mutex, MutexGuard};
 /// How long a pin outlives its transfer: the receiver still has to fetch the entries that were written during
 /// the transfer, and may lag further than the log is kept for other members.
 const LINGER: Duration = Duration::from_secs(60);
+/// Time without progress after which a receiver loses its pin, if writes need the space.
+const IDLE: Duration = Duration::from_secs(5);
 
 /// Pins of current and recent snapshot transfers. Clones share them.
 #[derive(Clone, Default)]
@@ -22,7 +24,7 @@ struct Pins {
 
 struct Pin {
     id: u64,
-    /// Last log index in the snapshot: the entries after it are pinned.
+    /// The entries after it are pinned: first the last log index in the snapshot, later that of the receiver.
     log_index: u64,
     /// Node id of the receiver.
     receiver: Option<u64>,
@@ -30,6 +32,8 @@ struct Pin {
     super_version: Weak<SuperVersion>,
     /// Expiry time; set when the transfer ends.
     expires_at: Option<Instant>,
+    /// When the receiver last made progress: in the transfer, and later with the log entries.
+    active_at: Instant,
 }
 
 /// Pins the log after a log index until it is dropped. With a receiver, the pin lasts [`LINGER`] longer.
@@ -39,12 +43,18 @@ pub struct SnapshotPin {
 }
 
 impl SnapshotPin {
-    /// Sets the node id of the member that receives the snapshot and then needs the entries after it.
-    pub fn set_receiver(&self, receiver: u64) {
+    /// Records progress of the member that receives the snapshot, and then needs the entries after it.
+    pub fn record_progress(&self, receiver: u64) {
         let mut pins = self.pins.lock();
         if let Some(pin) = pins.pins.iter_mut().find(|pin| pin.id == self.id) {
             pin.receiver = Some(receiver);
+            pin.active_at = Instant::now();
         }
+    }
+
+    /// Whether [`SnapshotPins::release_idle`] has removed this pin. The transfer must then end.
+    pub fn is_released(&self) -> bool {
+        self.pins.lock().pins.iter().all(|pin| pin.id != self.id)
     }
 }
 
@@ -64,6 +74,7 @@ impl SnapshotPins {
             receiver: None,
             super_version,
             expires_at: None,
+            active_at: Instant::now(),
         });
         SnapshotPin {
             pins: self.clone(),
@@ -83,11 +94,24 @@ impl SnapshotPins {
         let mut pins = self.lock();
         pins.pins
             .retain(|pin| pin.expires_at.is_none_or(|expires_at| now < expires_at));
-        let needed_after = |pin: &Pin| {
+        let needed_after = |pin: &mut Pin| {
             let receiver = pin.receiver.filter(|_| pin.expires_at.is_some());
-            pin.log_index.max(receiver.and_then(&matched).unwrap_or(0))
+            if let Some(matched) = receiver
+                .and_then(&matched)
+                .filter(|matched| *matched > pin.log_index)
+            {
+                (pin.log_index, pin.active_at) = (matched, now);
+            }
+            pin.log_index
         };
-        pins.pins.iter().map(needed_after).collect()
+        pins.pins.iter_mut().map(needed_after).collect()
+    }
+
+    /// Removes the pins of receivers that have made no progress for some seconds before `now`. A member that
+    /// is down or hangs would otherwise stall all writes.
+    pub fn release_idle(&self, now: Instant) {
+        let is_idle = |pin: &Pin| pin.receiver.is_some() && now >= pin.active_at + IDLE;
+        self.lock().pins.retain(|pin| !is_idle(pin));
     }
 
     /// Whether a transfer is reading `super_version`.
@@ -127,7 +151,7 @@ mod tests {
         // A snapshot without a receiver: Raft reads one at each start.
         drop(pins.pin_log(3, Weak::new()));
         assert_eq!(log_indices(None), [5, 9]);
-        low.set_receiver(2);
+        low.record_progress(2);
         assert_eq!(log_indices(Some(7)), [5, 9], "the transfer still runs");
         drop(low);
         assert_eq!(log_indices(None), [5, 9]);
@@ -137,5 +161,26 @@ mod tests {
         assert_eq!(pins.log_indices_at(later, |_| None), [9]);
         drop(high);
         assert_eq!(pins.log_indices_at(later, |_| None), Vec::<u64>::new());
+    }
+
+    #[test]
+    fn only_idle_receivers_lose_their_pins() {
+        let (pins, start) = (SnapshotPins::default(), Instant::now());
+        let [running, dead, catching_up, _backup] =
+            [1, 2, 3, 4].map(|index| pins.pin_log(index, Weak::new()));
+        for (pin, receiver) in [(&running, 1), (&dead, 2), (&catching_up, 3)] {
+            pin.record_progress(receiver);
+        }
+        drop((dead, catching_up));
+        pins.release_idle(start + IDLE / 2);
+        assert!(!running.is_released());
+        let later = Instant::now() + IDLE;
+        assert_eq!(
+            pins.log_indices_at(later, |id| (id == 3).then_some(9)),
+            [1, 2, 9, 4]
+        );
+        pins.release_idle(later);
+        assert!(running.is_released());
+        assert_eq!(pins.log_indices_at(later, |_| None), [9, 4]);
     }
 }

@@ -194,6 +194,39 @@ fn a_receiver_that_was_killed_gets_another_snapshot() {
     cluster.kill_and_check();
 }
 
+/// Regression: the interrupted transfer pinned its files for two minutes, and the leader rejected all writes.
+#[test]
+fn a_receiver_that_stays_down_does_not_stop_writes() {
+    let seed = random::seed("a_receiver_that_stays_down_does_not_stop_writes", 34);
+    let mut cluster = Cluster::new(3).steady();
+    let space = ["--history=off", "--space-floor-bytes=32MiB"];
+    options(
+        &mut cluster,
+        &[space, ["--snapshot-bytes-per-second", THROTTLE]].concat(),
+    );
+    cluster.start_all();
+    block_on(async {
+        cluster.wait_serving().await;
+        let (leader, away) = one_needs_a_snapshot(&mut cluster, seed, VALUES).await;
+        cluster.start_all();
+        some_is_staged(&cluster, away).await;
+        cluster.nodes[away].kill();
+        // Twice the garbage that the limit allows.
+        for _ in 0..2 {
+            fill(&cluster, leader, seed, 0..VALUES).await;
+        }
+        assert_eq!(
+            count(&cluster, leader, "made no progress for"),
+            0,
+            "writes have waited for the timeout"
+        );
+        logged(&cluster, leader, "snapshot transfer aborted", 1).await;
+        cluster.start_all();
+        assert_equal_everywhere(&cluster, seed, VALUES).await;
+    });
+    cluster.kill_and_check();
+}
+
 /// Returns the number of stores in a data directory, and the size of their value segments in bytes.
 fn stores(dir: &std::path::Path) -> (usize, u64) {
     let (mut count, mut bytes) = (0, 0);

@@ -82,6 +82,9 @@ impl GcWorker {
                     Ok(space) => {
                         self.report_changes(&before, &space);
                         self.write_controller.update(space);
+                        if space.spare_bytes(true) == 0 {
+                            self.store.snapshot_pins().release_idle(std::time::Instant::now());
+                        }
                         needed = needed_rate(write_rate.per_second(), space.pressure);
                     }
                     Err(error) => tracing::warn!(%error, "cannot measure disk space, retrying"),
