@@ -103,12 +103,12 @@ class Loaded:
         return counts["keys with an acknowledged write"]
 
     def serves_within(self, name, limit_ms):
-        """Checks and returns the longest time since the mark in which a client had no acknowledged write. No member
-        can acknowledge a write while the machine stalls, so this time extends the limit, at most to its double."""
+        """Checks and returns the longest time since the mark in which a client had no acknowledged write. A failure
+        also reports for how long the machine has stalled."""
         found, stalled_ms = self.attendant.order("outage"), self.stalls.total_ms() - self.stalled_before_ms
         if stalled_ms:
             say(f"{name}: the machine has stalled for {stalled_ms} ms")
-        if found["longest_ms"] > limit_ms + min(stalled_ms, limit_ms):
+        if found["longest_ms"] > limit_ms:
             # CI keeps only the end of the output.
             logs = []
             for node in self.cluster.nodes:
