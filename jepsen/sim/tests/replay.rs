@@ -96,14 +96,14 @@ fn many_seeds_are_told_together_and_what_does_not_fail_is_not_shrunk() {
 #[test]
 fn a_write_costs_no_more_messages_and_syncs_than_before() {
     // Writers, round trip in ms, messages, syncs and writes per second. These are the worst results of the
-    // seeds 1 to 5, because any change of the code reorders a run as another seed does.
+    // seeds 1 to 10, because any change of the code reorders a run as another seed does.
     let measured = [
         (1, 2, 5.8, 3.0, 276.0),
-        (16, 2, 0.67, 0.21, 4_280.0),
-        (128, 2, 0.115, 0.036, 32_000.0),
+        (16, 2, 0.48, 0.2, 4_400.0),
+        (128, 2, 0.067, 0.027, 35_000.0),
         (1, 10, 5.9, 3.1, 85.0),
-        (16, 10, 1.8, 0.69, 1_300.0),
-        (128, 10, 0.32, 0.106, 10_400.0),
+        (16, 10, 1.04, 0.56, 1_360.0),
+        (128, 10, 0.19, 0.075, 10_880.0),
     ];
     let output = sim(&["--write-cost"]);
     let text = String::from_utf8_lossy(&output.stdout);

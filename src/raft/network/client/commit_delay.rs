@@ -2,6 +2,7 @@
 //! own, which doubles the messages of a write.
 
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -60,14 +61,14 @@ impl CommitDelay {
                     () = inflights.wait_for_batch() => {}
                     _ = expedited.wait_for(|log_index| Some(*log_index) > sent) => {}
                 }
-                // A commit may already have waited for the batch.
-                let delay = DELAY.saturating_sub(started.elapsed());
+                // A commit that is already here may have waited for the whole batch.
+                let has_waited = futures::poll!(Pin::new(&mut requests).peek()).is_ready();
                 let mut request = requests.next().await?;
-                let deadline = Instant::now() + delay;
+                let deadline = if has_waited { started } else { Instant::now() } + DELAY;
                 while let Some(sent) = sent.filter(|_| request.entries.is_empty()) {
                     let next = tokio::select! {
                         biased;
-                        next = std::pin::Pin::new(&mut requests).next_if(is_small) => next,
+                        next = Pin::new(&mut requests).next_if(is_small) => next,
                         _ = expedited.wait_for(|log_index| *log_index > sent) => None,
                         () = sleep_until(deadline) => None,
                     };
@@ -159,8 +160,17 @@ mod tests {
         assert_eq!(send(None), Some(12));
         inflights.free_oldest();
 
+        inflights.add(10, 1000);
         assert_eq!(send(Some(request(100_001, 100_001, 13))), None);
+        tokio::time::advance(DELAY).await;
+        assert_eq!(send(None), Some(13), "a batch does not extend the delay");
+
+        inflights.add(10, 1000);
+        assert_eq!(send(None), None);
+        tokio::time::advance(DELAY).await;
+        assert_eq!(send(None), None);
+        assert_eq!(send(Some(request(100_001, 100_001, 14))), None, "after a batch");
         input.close_channel();
-        assert_eq!(send(None), Some(13));
+        assert_eq!(send(None), Some(14));
     }
 }
