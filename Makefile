@@ -57,9 +57,9 @@ help:
 	@echo "make sim          simulate clusters with SEEDS=n (10000) random seeds; each run is reproducible"
 	@echo "make sim-bugs     count the seeds that the simulation needs to find each planted bug"
 	@echo "make fuzz         fuzz each parser of untrusted bytes for MINUTES=n (10); TARGET=log selects one"
-	@echo "make bench        compare with etcd through etcd's client and through Nezha's, and create a report (80 minutes, resumable)"
+	@echo "make bench        compare with etcd through etcd's client and through Nezha's, and create a report (45 minutes, resumable)"
 	@echo "make paper        run the paper's comparison with its baselines, and create a report (four hours, resumable)"
-	@echo "make bench-short  a part of make bench that shows within ten minutes whether a change has paid; also paper-short"
+	@echo "make bench-short  a part of make bench that shows the effect of a change in ten minutes, plus the build; also paper-short"
 	@echo "make scale        measure gets and puts with up to 50 million keys on one node, and plot them (about an hour, resumable)"
 	@echo "make report       create the reports again from the existing results of the benchmarks"
 

@@ -31,7 +31,7 @@ comparison, the puts are the load; next to etcd, they are a last phase with new 
 
 Every system syncs a write on a quorum with fdatasync before it acknowledges the write. The baselines use the
 same server, network, Raft and log with another storage engine. etcd is version 3.5 with default settings,
-except that both stores keep only 30 s of revisions during overwrites. The
+except for a larger space quota. Both stores keep only 30 s of revisions during overwrites. The
 settings `paper` are RocksDB's defaults without block cache and filters, as in the paper's prototype. The
 settings `tuned` suit production.
 
@@ -86,16 +86,16 @@ PAPER = {
     "repetitions": 2,
 }
 BENCH = {
-    "help": "Nezha with its defaults and etcd, through etcd's client and through Nezha's; about 80 minutes",
+    "help": "Nezha with its defaults and etcd, through etcd's client and through Nezha's; about 45 minutes",
     "history": "default",
     "puts": "phase",
-    "systems": "nezha,nezha-unary,etcd",
+    "systems": "nezha,etcd",
     "ycsb_systems": "none",
     "scan_systems": "none",
     "etcd_sizes": "256,4KiB,64KiB",
     "time_systems": "nezha-etcd,etcd",
     "failover_systems": "nezha,etcd",
-    "sizes": "256,1KiB,4KiB,16KiB,64KiB,256KiB",
+    "sizes": "256,4KiB",
     "volume": "128MiB",
     "keys_max": 100_000,
     "ycsb_size": "4KiB",

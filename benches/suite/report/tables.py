@@ -46,7 +46,7 @@ def tables(figures):
 
 
 def etcd_client(figures):
-    """Returns the first table of README: both stores through etcd's client."""
+    """Returns the table for etcd's client on both stores."""
     count = str(figures.option("clients"))
     rows = [
         (phase, title, f"etcd-client, {clients.replace('many', count)}", ETCD_SYSTEMS[0])
@@ -56,7 +56,7 @@ def etcd_client(figures):
 
 
 def nezha_client(figures):
-    """Returns the second table of README: each store through its own client."""
+    """Returns the table for each store with its own client."""
     stream, unary = "Nezha's Rust client, shared streams", "Nezha's Rust client, one call each"
     rows = [("put", stream, "nezha"), ("put", unary, "nezha-unary")]
     rows += [("get", stream, "nezha"), ("get", unary, "nezha-unary"), ("scan", unary, "nezha")]
