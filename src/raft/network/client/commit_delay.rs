@@ -50,7 +50,7 @@ impl CommitDelay {
         inflights: Arc<Inflights>,
     ) -> impl Stream<Item = Request> {
         let expedited = self.expedited.lock().entry(member).or_default().subscribe();
-        // `sent`: the commit index of the previous request. The first one may be a probe, and never waits.
+        // `sent`: the index that the member may commit. The first request may be a probe, and never waits.
         let start = (requests.peekable(), expedited, inflights, None);
         stream::unfold(
             start,
@@ -62,9 +62,9 @@ impl CommitDelay {
                     _ = expedited.wait_for(|log_index| Some(*log_index) > sent) => {}
                 }
                 // A commit that is already here may have waited for the whole batch.
-                let has_waited = futures::poll!(Pin::new(&mut requests).peek()).is_ready();
+                let is_queued = futures::poll!(Pin::new(&mut requests).peek()).is_ready();
                 let mut request = requests.next().await?;
-                let deadline = if has_waited { started } else { Instant::now() } + DELAY;
+                let deadline = if is_queued { started } else { Instant::now() } + DELAY;
                 while let Some(sent) = sent.filter(|_| request.entries.is_empty()) {
                     let next = tokio::select! {
                         biased;
@@ -75,7 +75,10 @@ impl CommitDelay {
                     let Some(next) = next else { break };
                     request = next;
                 }
-                let sent = request.leader_commit.map_or(0, |id| id.index);
+                // A lagging member commits only the entries that it has received.
+                let last = request.entries.last().map(|entry| entry.log_id);
+                let sent = request.leader_commit.min(last.or(request.prev_log_id));
+                let sent = sent.map_or(0, |id| id.index);
                 Some((request, (requests, expedited, inflights, Some(sent))))
             },
         )
@@ -172,5 +175,20 @@ mod tests {
         assert_eq!(send(Some(request(100_001, 100_001, 14))), None, "after a batch");
         input.close_channel();
         assert_eq!(send(None), Some(14));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn entries_do_not_wait_for_a_batch_if_a_lagging_member_needs_them() {
+        let (delay, inflights) = (CommitDelay::default(), Arc::new(Inflights::new(u64::MAX)));
+        let requests = stream::iter([request(0, 10, 30), request(10, 20, 30)]);
+        let mut output = pin!(delay.clone().delay(2, requests, inflights.clone()));
+        inflights.add(0, 64);
+        inflights.free_oldest();
+        assert!(output.next().now_or_never().is_some());
+        inflights.add(10, 1000);
+        delay.expedite(2, 10);
+        assert!(output.next().now_or_never().is_none(), "it has this entry");
+        delay.expedite(2, 11);
+        assert!(output.next().now_or_never().is_some());
     }
 }
