@@ -48,6 +48,10 @@ impl EventCache {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.events.is_empty()
+    }
+
     /// Returns the revision from which on the cache has all events.
     pub(super) fn first_revision(&self) -> u64 {
         self.first_revision

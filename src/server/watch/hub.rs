@@ -183,7 +183,12 @@ impl Applier for Hub {
         entries: &[Entry],
         context: ApplyContext<'_>,
     ) -> Result<Vec<ApplyResult>, IndexError> {
-        if self.registry.lock().waiting_watchers() > WORKER_WATCHERS_MAX {
+        let (waiting, has_watchers) = {
+            let registry = self.registry.lock();
+            (registry.waiting_watchers(), !registry.inboxes.is_empty())
+        };
+        // The first apply without watchers frees the whole cache.
+        if waiting > WORKER_WATCHERS_MAX || !(has_watchers || self.cache.read().is_empty()) {
             return Err(IndexError::WouldBlock);
         }
         self.apply_and_publish(context, |context| self.store.try_apply(entries, context))

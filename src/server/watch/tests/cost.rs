@@ -240,3 +240,21 @@ fn many_subscriptions_are_not_notified_on_an_async_worker() {
         "the first event has ended the subscriptions"
     );
 }
+
+#[test]
+fn the_cache_is_freed_on_a_blocking_thread_after_the_last_watcher() {
+    let mut fixture = Fixture::new(1 << 20, 1 << 20);
+    let hub = fixture.hub.clone();
+    // The simulated index refuses every third revision, which would hide a fault in one of the rounds.
+    for _ in 0..2 {
+        let watcher = hub.open(0, Arc::default());
+        fixture.write([put("k", "")]);
+        fixture.apply();
+        hub.close(watcher);
+        fixture.write([put("k", "")]);
+        let applied = hub.try_apply(&fixture.unapplied(), ApplyContext::default());
+        assert!(applied.is_err());
+        fixture.apply();
+        assert!(hub.cache.read().is_empty());
+    }
+}
