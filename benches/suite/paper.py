@@ -72,7 +72,7 @@ PAPER = {
     # The baselines have no history.
     "history": "off",
     "puts": "load",
-    "systems": "nezha,nezha:paper,original:paper,original:tuned",
+    "systems": "nezha,original:paper,original:tuned",
     "ycsb_systems": "nezha,nezha:paper,nezha-nogc:paper,original:paper,original:tuned,pasv:paper,dwisckey:paper",
     "scan_systems": "nezha,original:paper,original:tuned,dwisckey:paper",
     "etcd_sizes": "none",

@@ -33,8 +33,6 @@ LOADED_BYTES = 512 * KIB
 # Systems by name: nodes, and driver of the load generator. All other systems are baselines.
 SYSTEMS = {
     "nezha": (clusters.Nezha, "nezha"),
-    # With one call for each operation.
-    "nezha-unary": (clusters.Nezha, "nezha-unary"),
     # Through the etcd API.
     "nezha-etcd": (clusters.Nezha, "etcd"),
     "etcd": (clusters.Etcd, "etcd"),

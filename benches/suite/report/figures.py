@@ -12,7 +12,7 @@ from plan import PUBLISHED_SECONDS, RAW, turn_of
 from units import median, size_name
 
 # Order of the systems in tables and plots. Other systems follow, sorted by name.
-ORDER = ["nezha", "nezha-unary", "nezha-etcd", "nezha:paper", "nezha-nogc"]
+ORDER = ["nezha", "nezha-etcd", "nezha:paper", "nezha-nogc"]
 ORDER += ["original", "original-synced", "pasv", "dwisckey", "etcd"]
 
 

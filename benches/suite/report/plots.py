@@ -16,7 +16,6 @@ from units import MIB, median, size_name
 # Okabe and Ito's palette, which suits any kind of colour vision. Markers distinguish systems without colour.
 STYLES = {
     "nezha": ("#0072B2", "o"),
-    "nezha-unary": ("#56B4E9", "v"),
     "nezha-nogc": ("#009E73", "s"),
     "original": ("#D55E00", "^"),
     "original-synced": ("#8C510A", "P"),
@@ -214,9 +213,9 @@ def over_volume(figures):
                 found = [figures.ratio("sizes", below, "nezha", size, lambda turn: turn["progress"][at]) for at in steps]
                 volumes = [turn["keys"] * size / 1e9 * (at + 1) / len(steps) for at in steps]
                 axis.plot(volumes, [ratio and ratio.middle for ratio in found], label=size_name(size))
-        axis.axhline(MAIN_RESULTS["put"], color="black", linestyle=":", label="the paper, at 100 GB")
+        axis.axhline(MAIN_RESULTS["put"], color="black", linestyle=":", label="paper, 100 GB")
         axis.set(title=f"nezha over {below}", xlabel="loaded so far, GB", ylabel="relative throughput", ylim=(0, None))
-    figure.axes[0].legend(fontsize=8, ncol=2)
+    figure.axes[0].legend(fontsize=7, loc="lower right")
     return figure
 
 

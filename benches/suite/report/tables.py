@@ -57,10 +57,8 @@ def etcd_client(figures):
 
 def nezha_client(figures):
     """Returns the table for each store with its own client."""
-    stream, unary = "Nezha's Rust client, shared streams", "Nezha's Rust client, one call each"
-    rows = [("put", stream, "nezha"), ("put", unary, "nezha-unary")]
-    rows += [("get", stream, "nezha"), ("get", unary, "nezha-unary"), ("scan", unary, "nezha")]
-    rows = [(op, TITLES[op], client, system) for op, client, system in rows]
+    calls = {"put": "shared streams", "get": "shared streams", "scan": "one call each"}
+    rows = [(op, TITLES[op], f"Nezha's Rust client, {kind}", "nezha") for op, kind in calls.items()]
     return over_etcd(figures, "sizes", "Nezha's client", "etcd uses the Rust crate etcd-client.", rows)
 
 
