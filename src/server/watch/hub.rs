@@ -183,15 +183,16 @@ impl Applier for Hub {
         entries: &[Entry],
         context: ApplyContext<'_>,
     ) -> Result<Vec<ApplyResult>, IndexError> {
-        let (waiting, has_watchers) = {
-            let registry = self.registry.lock();
-            (registry.waiting_watchers(), !registry.inboxes.is_empty())
-        };
-        // The first apply without watchers frees the whole cache.
-        if waiting > WORKER_WATCHERS_MAX || !(has_watchers || self.cache.read().is_empty()) {
+        if self.registry.lock().waiting_watchers() > WORKER_WATCHERS_MAX {
             return Err(IndexError::WouldBlock);
         }
-        self.apply_and_publish(context, |context| self.store.try_apply(entries, context))
+        self.apply_and_publish(context, |context| {
+            // The first revision without watchers frees the whole cache.
+            if context.on_changes.is_none() && !self.cache.read().is_empty() {
+                return Err(IndexError::WouldBlock);
+            }
+            self.store.try_apply(entries, context)
+        })
     }
 
     /// All watches read these revisions from the history.
