@@ -176,9 +176,9 @@ async fn lose_majority(cluster: &mut Cluster, victims: &[usize]) {
 fn a_minority_has_no_leader() {
     let mut cluster = Cluster::serving(5);
     block_on(async {
-        // The first minority includes the leader, whose heartbeats continue. The second loses it last:
-        // a majority could otherwise start to replace it, and the others would then expect a successor.
-        for offsets in [[1, 2, 3], [1, 2, 0]] {
+        // The first minority includes the leader, whose heartbeats continue. The second may have started to
+        // replace it.
+        for offsets in [[1, 2, 3], [0, 1, 2]] {
             cluster.start_all();
             cluster.wait_serving().await;
             let leader = cluster.leader().await;
