@@ -166,7 +166,7 @@ fn a_bad_neighbour_hurts_no_other_client() {
 #[test]
 #[ignore = "a measurement, which needs an idle machine"]
 fn latency_next_to_a_bad_neighbour() {
-    const PERIOD: Duration = Duration::from_secs(5);
+    const PERIOD: Duration = Duration::from_secs(10);
     let lists = std::env::var("NEZHA_NEIGHBOUR").unwrap_or("grpc leader".into());
     let mut cases = Vec::from_iter(lists.split(',').flat_map(named));
     cases.retain(|Case { attack, .. }| {
