@@ -1,13 +1,12 @@
 //! Goal: `kvd local` runs a whole cluster, restarts nodes that die, and stops the cluster gracefully.
-//! Method: the test runs the command as the README shows it, kills a child process, and stops the parent with
-//! SIGTERM.
+//! Method: the test runs the command, kills a child process, and stops the parent with SIGTERM.
 
 use std::path::Path;
 use std::time::Duration;
 
 use nezha_client::{ConnectorOptions, Dialer};
 use nezha_jepsen::cluster::process::Process;
-use nezha_jepsen::cluster::programs::kvd;
+use nezha_jepsen::cluster::programs::{kvd, program, run};
 use nezha_jepsen::cluster::{Conn, block_on, eventually};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use tonic::transport::Endpoint;
@@ -208,4 +207,25 @@ fn a_cluster_on_the_ports_of_another_one_is_not_ready() {
     });
     let _ = second.wait(Duration::from_secs(4));
     assert!(!second.log().contains("is ready"), "{}", second.log());
+}
+
+#[test]
+fn a_script_gets_temporary_clusters_without_arguments() {
+    const SCRIPT: &str = r#"export TMPDIR=$2; unset "${!KVCTL_@}"
+        read -r first < <("$0" local); pids=$!
+        read -r second < <("$0" local); pids+=" $!"
+        trap 'kill $pids; for pid in $pids; do while kill -0 $pid; do sleep 0.1; done; done' EXIT
+        "$1" --endpoints "$first" put key value
+        "$1" --endpoints "$second" scan
+        echo "$first" | tr , '\n' | wc -l; ls "$TMPDIR" | wc -l"#;
+    let root = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let paths = [kvd(), program("kvctl"), root.path().to_owned()];
+    let paths = paths.each_ref().map(|path| path.to_str().unwrap());
+    let (code, out, error) = run(
+        Path::new("bash"),
+        &[&["-ec", SCRIPT][..], &paths].concat(),
+        2 * PATIENCE,
+    );
+    assert_eq!((code, out.as_str()), (0, "OK\n3\n2\n"), "{error}");
+    assert_eq!(std::fs::read_dir(root.path()).unwrap().count(), 0, "{error}");
 }

@@ -1,8 +1,9 @@
 //! `kvd local`: runs a cluster on one machine, with one child process per node, and restarts nodes that end.
 
 mod log_file;
+mod ports;
 
-use std::io;
+use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::thread::JoinHandle;
@@ -14,10 +15,13 @@ use nezha_api::v1::GetRequest;
 use nezha_api::v1::auth_service_client::AuthServiceClient;
 use nezha_api::v1::kv_service_client::KvServiceClient;
 use nezha_store::data_dir::{DataDir, DataDirError, read_cluster_id};
+use nezha_support::signals::listen;
 use nezha_support::{errln, outln};
 use nezha_transport::{ClusterCertificates, Dialer, MEMBER_NAME, MemberChannel};
 use nezha_vlog::fs::{OsFs, create_dir_durable};
+use tempfile::TempDir;
 use tokio::process::{Child, Command};
+use tokio::signal::unix::SignalKind;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -36,13 +40,17 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(150);
 
 const EXAMPLES: &str = "\
 Examples:
-  kvd local --nodes 3 --data-dir ./demo
+  kvd local                          a temporary cluster on free ports
+  read -r endpoints < <(kvd local)   the same in a script; `kill $!` stops it
+  kvd local --data-dir ./demo        keep the data, and use the ports from 7379
   kvd local --data-dir ./demo --tls  with new certificates in ./demo/tls
-  kvd local --data-dir ./demo --client-port 7379 --peer-port 7479 -- --value-bytes-max 64MiB
+  kvd local --nodes 1 -- --value-bytes-max 64MiB
   kill -9 $(cat demo/n1/kvd.pid)     kill a node; it is restarted
 
 The nodes are named n1, n2, ...; DIR/<node> contains the data, kvd.pid and kvd.log. Use the same DIR to \
-continue a cluster.";
+continue a cluster.
+Messages go to stderr. If stdout is not a terminal, it receives one line with the endpoints when all nodes \
+serve.";
 
 /// Options of `kvd local`.
 #[derive(Debug, Clone, Args)]
@@ -51,15 +59,18 @@ pub struct LocalOptions {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     pub nodes: u16,
-    /// Directory of the cluster, with one subdirectory per node
+    /// Directory of the cluster, with one subdirectory per node [default: a new one in TMPDIR, which is
+    /// deleted at the end]
     #[arg(long, value_name = "DIR")]
-    pub data_dir: PathBuf,
-    /// Client port of the first node; the others use the next ports
-    #[arg(long, default_value_t = 7379)]
-    pub client_port: u16,
-    /// Peer port of the first node; the others use the next ports
-    #[arg(long, default_value_t = 7479)]
-    pub peer_port: u16,
+    pub data_dir: Option<PathBuf>,
+    /// Client port of the first node; the others use the next ports [default: 7379 with --data-dir,
+    /// otherwise a free port]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    pub client_port: Option<u16>,
+    /// Peer port of the first node; the others use the next ports [default: 7479 with --data-dir, otherwise a
+    /// free port]
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
+    pub peer_port: Option<u16>,
     /// Use TLS on all ports, with certificates that are created at each start
     #[arg(long)]
     pub tls: bool,
@@ -85,42 +96,40 @@ pub fn run_local(options: &LocalOptions) -> i32 {
     // One thread: the kernel signals a child when the thread that started it ends. Another thread could
     // also discard a signal during `StopSignals::listen`.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    match runtime.and_then(|runtime| runtime.block_on(supervise(options))) {
-        Ok(code) => code,
-        Err(error) => {
-            errln!("kvd local: {error}");
-            exit::OTHER
-        }
-    }
+    let run = |data_dir: &Path| runtime?.block_on(supervise(options, data_dir));
+    let result = match &options.data_dir {
+        Some(dir) => run(dir),
+        None => TempDir::with_prefix("nezha-").and_then(|dir| {
+            let code = run(dir.path())?;
+            if code != 0 {
+                errln!("the logs and the data remain in {}", dir.keep().display());
+            }
+            Ok(code)
+        }),
+    };
+    result.unwrap_or_else(|error| {
+        errln!("kvd local: {error}");
+        exit::OTHER
+    })
 }
 
-fn members(options: &LocalOptions, tls: Option<&ClusterCertificates>) -> Result<Vec<LocalMember>, String> {
-    let port = |first: u16, i: u16| {
-        first
-            .checked_add(i)
-            .ok_or_else(|| format!("port {first} + {i} exceeds 65535"))
-    };
-    let last = options.nodes - 1;
-    let overlap = options.client_port <= options.peer_port.saturating_add(last)
-        && options.peer_port <= options.client_port.saturating_add(last);
-    if overlap {
-        return Err(format!(
-            "client ports from {} and peer ports from {} overlap; they must be at least {} apart",
-            options.client_port, options.peer_port, options.nodes
-        ));
-    }
-    let mut list = Vec::new();
-    for i in 0..options.nodes {
-        let peer = port(options.peer_port, i)?;
-        let client = port(options.client_port, i)?;
-        list.push(format!("n{}=127.0.0.1:{peer}/127.0.0.1:{client}", i + 1));
-    }
-    let list = list.join(",");
+fn members(
+    options: &LocalOptions,
+    data_dir: &Path,
+    tls: Option<&ClusterCertificates>,
+) -> Result<Vec<LocalMember>, String> {
+    let first = (options.client_port, options.peer_port);
+    let (client_port, peer_port) = ports::select(options.nodes, first, options.data_dir.is_none())?;
+    let addresses = |i: u16| [client_port, peer_port].map(|first| format!("127.0.0.1:{}", first + i));
+    let list = (0..options.nodes).map(|i| {
+        let [client, peer] = addresses(i);
+        format!("n{}={peer}/{client}", i + 1)
+    });
+    let list = Vec::from_iter(list).join(",");
     let member = |i: u16| {
         let name = format!("n{}", i + 1);
-        let dir = options.data_dir.join(&name);
-        let client = format!("127.0.0.1:{}", port(options.client_port, i)?);
-        let peer = format!("127.0.0.1:{}", port(options.peer_port, i)?);
+        let dir = data_dir.join(&name);
+        let [client, peer] = addresses(i);
         let mut args: Vec<String> = vec![
             "--name".into(),
             name.clone(),
@@ -152,9 +161,9 @@ fn members(options: &LocalOptions, tls: Option<&ClusterCertificates>) -> Result<
     (0..options.nodes).map(member).collect()
 }
 
-async fn supervise(options: &LocalOptions) -> io::Result<i32> {
+async fn supervise(options: &LocalOptions, data_dir: &Path) -> io::Result<i32> {
     // One supervisor per directory. Nodes of an earlier run may still be stopping.
-    let _lock = match DataDir::open(&options.data_dir) {
+    let _lock = match DataDir::open(data_dir) {
         Ok(lock) => lock,
         Err(error) => {
             errln!("kvd local: {error}");
@@ -166,9 +175,9 @@ async fn supervise(options: &LocalOptions) -> io::Result<i32> {
     };
     let tls = options
         .tls
-        .then(|| ClusterCertificates::create(&options.data_dir.join("tls")));
+        .then(|| ClusterCertificates::create(&data_dir.join("tls")));
     let tls = tls.transpose()?;
-    let members = match members(options, tls.as_ref()) {
+    let members = match members(options, data_dir, tls.as_ref()) {
         Ok(members) => members,
         Err(reason) => {
             errln!("kvd local: {reason}");
@@ -176,10 +185,13 @@ async fn supervise(options: &LocalOptions) -> io::Result<i32> {
         }
     };
     let mut signals = StopSignals::listen()?;
+    // Under nohup, stderr is not a terminal, and the signal stays ignored.
+    let hangup = io::stderr().is_terminal().then(|| listen(SignalKind::hangup()));
+    let mut hangup = hangup.transpose()?;
     let (stop, stopping) = watch::channel(false);
     let mut nodes = JoinSet::new();
     for member in members.clone() {
-        outln!(
+        errln!(
             "{}: clients {}, log {}",
             member.name,
             member.client,
@@ -194,14 +206,20 @@ async fn supervise(options: &LocalOptions) -> io::Result<i32> {
         tokio::select! {
             () = &mut guide, if waiting => waiting = false,
             ended = nodes.join_next() => match ended {
+                // A script would otherwise wait for the endpoints for ever.
+                Some(Ok(code)) if waiting && options.data_dir.is_none() => {
+                    worst = code;
+                    break;
+                }
                 Some(Ok(code)) => worst = if code == 0 { worst } else { code },
                 Some(Err(error)) => return Err(io::Error::other(error)),
                 None => return Ok(worst),
             },
             _ = signals.wait() => break,
+            Some(()) = async { hangup.as_mut()?.recv().await } => break,
         }
     }
-    outln!("stopping {} nodes", nodes.len());
+    errln!("stopping {} nodes", nodes.len());
     stop.send_replace(true);
     let all = async {
         while let Some(ended) = nodes.join_next().await {
@@ -381,23 +399,26 @@ async fn print_guide(options: &LocalOptions, tls: Option<&ClusterCertificates>, 
         .map(|member| member.client.as_str())
         .collect::<Vec<_>>()
         .join(",");
-    outln!("\nThe cluster is ready: {} nodes, {state}. Try:\n", members.len());
-    outln!("  export KVCTL_ENDPOINTS={endpoints}");
-    for (variable, file) in tls.iter().flat_map(|tls| tls.client_environment()) {
-        outln!("  export {variable}={}", file.display());
+    if !io::stdout().is_terminal() {
+        outln!("{endpoints}");
     }
-    outln!("  kvctl put greeting 'hello, world'");
-    outln!("  kvctl get greeting");
-    outln!("  kvctl status\n");
-    let pid = options.data_dir.join("n1/kvd.pid");
-    outln!(
+    errln!("\nThe cluster is ready: {} nodes, {state}. Try:\n", members.len());
+    errln!("  export KVCTL_ENDPOINTS={endpoints}");
+    for (variable, file) in tls.iter().flat_map(|tls| tls.client_environment()) {
+        errln!("  export {variable}={}", file.display());
+    }
+    errln!("  kvctl put greeting 'hello, world'");
+    errln!("  kvctl get greeting");
+    errln!("  kvctl status\n");
+    let pid = members[0].dir.join("kvd.pid");
+    errln!(
         "  kill -9 $(cat {})        kill a node; the cluster continues to serve\n",
         pid.display()
     );
-    outln!(
-        "Press Ctrl-C to stop. The data remains in {}.",
-        options.data_dir.display()
-    );
+    match &options.data_dir {
+        Some(dir) => errln!("Press Ctrl-C to stop. The data remains in {}.", dir.display()),
+        None => errln!("Press Ctrl-C to stop. This deletes the data; --data-dir keeps it."),
+    }
 }
 
 /// Describes the cluster if the node serves a linearizable read. A node can know a leader that does not
@@ -427,21 +448,18 @@ async fn ready_state(dialer: &Dialer, member: &LocalMember) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn options(nodes: u16, client_port: u16, peer_port: u16) -> LocalOptions {
-        LocalOptions {
-            nodes,
-            data_dir: "d".into(),
-            client_port,
-            peer_port,
+    #[test]
+    fn nodes_get_consecutive_ports_and_the_same_list() {
+        let options = LocalOptions {
+            nodes: 3,
+            data_dir: Some("d".into()),
+            client_port: None,
+            peer_port: None,
             tls: false,
             no_restart: false,
             node_options: vec![],
-        }
-    }
-
-    #[test]
-    fn nodes_get_consecutive_ports_and_the_same_list() {
-        let members = members(&options(3, 7379, 7479), None).unwrap();
+        };
+        let members = members(&options, Path::new("d"), None).unwrap();
         assert_eq!(members[2].name, "n3");
         assert_eq!(members[2].client, "127.0.0.1:7381");
         assert_eq!(members[2].dir, Path::new("d/n3"));
@@ -453,21 +471,6 @@ mod tests {
             + 1;
         assert!(members[0].args[list].contains("n3=127.0.0.1:7481/127.0.0.1:7381"));
         assert_eq!(members[0].args[list], members[1].args[list]);
-    }
-
-    #[test]
-    fn ports_that_overlap_or_overflow_are_rejected() {
-        assert!(
-            members(&options(3, 7379, 7380), None)
-                .unwrap_err()
-                .contains("overlap")
-        );
-        assert!(
-            members(&options(3, 65534, 7380), None)
-                .unwrap_err()
-                .contains("65535")
-        );
-        assert!(members(&options(1, 7379, 7380), None).is_ok());
     }
 
     #[test]
