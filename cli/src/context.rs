@@ -1,15 +1,17 @@
 //! The client and the output settings of a command.
 
 use std::io::IsTerminal;
-use std::sync::Arc;
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use nezha_client::{Client, ClientError, ClientOptions, Credentials};
+use clap::ArgMatches;
+use clap::parser::ValueSource;
+use nezha_client::{Client, ClientError, ClientOptions, Credentials, EndpointFailure};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::args::{Format, Global, VERSION};
-use crate::encoding::Encoding;
+use crate::encoding::{Encoding, quote};
 use crate::error::CliError;
 
 /// Default timeout of a request; also stated in `--help`.
@@ -52,6 +54,8 @@ impl Progress {
 pub struct Context {
     pub client: Client,
     pub endpoints: Vec<String>,
+    /// The options that select this cluster and user, for a printed command. Each starts with a space.
+    pub connection_args: String,
     /// Options of `client`.
     pub options: ClientOptions,
     /// `None`: the default of the command.
@@ -70,12 +74,11 @@ pub struct Context {
 }
 
 impl Context {
-    /// Creates the client, which connects on first use. `endpoints_from` is the source of the endpoints, for
-    /// `--debug`.
+    /// Creates the client, which connects on first use.
     pub fn new(
         global: &Global,
         credentials: Option<Credentials>,
-        endpoints_from: &str,
+        matches: &ArgMatches,
         progress: Progress,
     ) -> Result<Context, CliError> {
         let timeout = global.timeout.unwrap_or(TIMEOUT);
@@ -95,6 +98,7 @@ impl Context {
             dialer: dialer.map_err(ClientError::from)?,
             sync_interval: None,
             credentials,
+            on_unreachable: report_unreachable,
             ..ClientOptions::default()
         };
         let client = Client::connect(&global.endpoints.0, options.clone())?;
@@ -103,6 +107,7 @@ impl Context {
         let context = Context {
             client,
             endpoints: global.endpoints.0.clone(),
+            connection_args: connection_args(matches),
             options,
             format: global.format,
             encoding: global.encoding,
@@ -114,7 +119,7 @@ impl Context {
             color: stdout_is_terminal && !no_color,
         };
         if global.debug {
-            context.print_settings(endpoints_from);
+            context.print_settings(matches);
         }
         Ok(context)
     }
@@ -173,7 +178,12 @@ impl Context {
         self.encoding.decode(text).map_err(CliError::Usage)
     }
 
-    fn print_settings(&self, endpoints_from: &str) {
+    fn print_settings(&self, matches: &ArgMatches) {
+        let endpoints_from = match matches.value_source("endpoints") {
+            Some(ValueSource::CommandLine) => "--endpoints",
+            Some(ValueSource::EnvVariable) => "KVCTL_ENDPOINTS",
+            _ => "the default",
+        };
         nezha_support::errln!("debug: version {VERSION}");
         nezha_support::errln!(
             "debug: endpoints {} (from {endpoints_from})",
@@ -193,4 +203,42 @@ impl Context {
             self.stderr_is_terminal
         );
     }
+}
+
+/// Includes the options from the environment, because a variable may have been set only for this command.
+fn connection_args(matches: &ArgMatches) -> String {
+    let mut args = String::new();
+    for id in [
+        "endpoints",
+        "cacert",
+        "cert_file",
+        "key_file",
+        "user",
+        "password_file",
+    ] {
+        if matches.value_source(id) != Some(ValueSource::DefaultValue)
+            && let Some(value) = matches.get_raw(id).and_then(|mut values| values.next())
+        {
+            let name = if id == "password_file" {
+                "password-file"
+            } else {
+                id.trim_end_matches("_file")
+            };
+            args += &format!(" --{name} {}", quote(&value.to_string_lossy()));
+        }
+    }
+    args
+}
+
+/// Explains once why the command waits.
+fn report_unreachable(failures: &[EndpointFailure]) {
+    static REPORTED: Once = Once::new();
+    REPORTED.call_once(|| {
+        let causes = Vec::from_iter(
+            failures
+                .iter()
+                .map(|each| format!("{}: {}", each.endpoint, each.cause)),
+        );
+        nezha_support::errln!("cannot connect to any endpoint, retrying: {}", causes.join("; "));
+    });
 }

@@ -64,9 +64,20 @@ impl Encoding {
     }
 
     /// Whether the encoded `bytes` are printable and decode to the same bytes.
-    pub fn round_trips(self, bytes: &[u8]) -> bool {
+    fn round_trips(self, bytes: &[u8]) -> bool {
         let text = self.encode(bytes);
         printable(text.as_bytes()).is_some() && self.decode(&text).is_ok_and(|decoded| decoded == bytes)
+    }
+
+    /// Encodes a key as one quoted word of a shell. Also returns its encoding: this one, if it can express
+    /// the key.
+    pub fn for_shell(self, key: &[u8]) -> (Encoding, String) {
+        let encoding = if self.round_trips(key) {
+            self
+        } else {
+            Encoding::Escape
+        };
+        (encoding, quote(&encoding.encode(key)))
     }
 
     /// Encodes bytes for JSON: the text and the name of its encoding, which is never `auto`.
@@ -79,6 +90,11 @@ impl Encoding {
             Encoding::Hex | Encoding::Base64 | Encoding::Escape => (self.encode(bytes), self.name()),
         }
     }
+}
+
+/// Returns `text` as one word of a shell.
+pub fn quote(text: &str) -> String {
+    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// Encodes a value for a terminal: unchanged if it is printable text with lines and tabs, otherwise escaped.

@@ -6,6 +6,7 @@ mod cmd;
 mod context;
 mod encoding;
 mod error;
+mod help;
 mod output;
 mod password;
 mod past;
@@ -14,8 +15,7 @@ mod tls;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::parser::ValueSource;
-use clap::{CommandFactory, FromArgMatches};
+use clap::{ArgMatches, CommandFactory, FromArgMatches};
 use nezha_client::ClientError;
 use nezha_support::signals;
 use tokio::runtime::Builder;
@@ -27,19 +27,14 @@ use error::{CliError, Exit};
 
 fn main() -> ExitCode {
     nezha_support::manual::write_if_requested(Cli::command);
-    let matches = Cli::command().get_matches();
-    let endpoints_from = match matches.value_source("endpoints") {
-        Some(ValueSource::CommandLine) => "--endpoints",
-        Some(ValueSource::EnvVariable) => "KVCTL_ENDPOINTS",
-        _ => "the default",
-    };
+    let matches = help::parse();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     // The workers inherit the blocked signals, as `signals::listen` requires.
     signals::block_stop_signals();
     let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build();
     signals::unblock_stop_signals();
     let runtime = runtime.expect("starting threads failed");
-    match runtime.block_on(run(cli, endpoints_from)) {
+    match runtime.block_on(run(cli, &matches)) {
         Ok(code) => code,
         Err(error) if error.is_broken_pipe() => ExitCode::from(Exit::Ok as u8),
         Err(error) => {
@@ -52,7 +47,7 @@ fn main() -> ExitCode {
     }
 }
 
-async fn run(cli: Cli, endpoints_from: &str) -> Result<ExitCode, CliError> {
+async fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
     // Prompts come first, so that their time does not count toward the timeout.
     let credentials = cli.global.login.credentials()?;
     let new_password = match &cli.command {
@@ -99,7 +94,7 @@ async fn run(cli: Cli, endpoints_from: &str) -> Result<ExitCode, CliError> {
     {
         let progress = matches!(
             cli.command,
-            Command::Revert(_) | Command::Load(_) | Command::Import(_)
+            Command::Revert(_) | Command::Load(_) | Command::Import(_) | Command::Del(_)
         )
         .then(|| progress.clone());
         tokio::spawn(exit_when_interrupted(interrupt, progress, writes));
@@ -110,7 +105,7 @@ async fn run(cli: Cli, endpoints_from: &str) -> Result<ExitCode, CliError> {
     {
         tokio::spawn(exit_after(timeout, progress.clone(), writes));
     }
-    let context = Context::new(&cli.global, credentials, endpoints_from, progress)?;
+    let context = Context::new(&cli.global, credentials, matches, progress)?;
     let result = run_command(&context, cli.command, new_password.as_deref()).await;
     match (result, context.progress.text()) {
         // The text of the command is more specific than the error of its last request.

@@ -1,7 +1,7 @@
 //! Tables and JSON on stdout, and progress bars on stderr.
 
 use std::collections::BTreeSet;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use comfy_table::Table;
@@ -23,6 +23,25 @@ const TERMINAL_VALUE_BYTES: usize = 200;
 
 /// Whether [`print`] has found that stdout has no reader.
 static IS_CLOSED: AtomicBool = AtomicBool::new(false);
+
+/// Asks `question` on stderr, and blocks until the user answers.
+///
+/// Errors: with the text `canceled` unless the answer is yes; with `advice` if stdin is not a terminal.
+pub fn confirm(question: &str, advice: &str, canceled: &str) -> Result<(), CliError> {
+    if !io::stdin().is_terminal() {
+        let text = format!("cannot ask for confirmation: stdin is not a terminal; {advice}");
+        return Err(CliError::Usage(text));
+    }
+    nezha_support::errln!("{question} [y/N]");
+    let mut answer = String::new();
+    io::stdin()
+        .read_line(&mut answer)
+        .map_err(CliError::io("read the answer"))?;
+    match answer.trim().to_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(CliError::ConditionNotMet(canceled.into())),
+    }
+}
 
 /// Writes to stdout and flushes. Drops the output if stdout is closed, so that the command still returns its
 /// exit code.

@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use nezha::{
     CertsOptions, CheckBackupOptions, Config, DumpFormat, LocalOptions, NodeParts, OfflineError, Options,
     RecoverOptions, Recovered, SecretsOptions, exit,
@@ -22,7 +22,7 @@ const VERSION: &str =
 const EXAMPLES: &str = "\
 Examples:
   Run a local cluster of three nodes:
-    kvd local --nodes 3 --data-dir ./demo
+    kvd local --data-dir ./demo
   Create the certificates of three members, and print the TLS_OPTIONS of each:
     kvd certs --dir certs n1=10.0.0.1 n2=10.0.0.2 n3=10.0.0.3
   Run the first of three members of a new cluster (use the same list on each):
@@ -154,7 +154,8 @@ fn main() {
     if program.ends_with("etcd") {
         nezha_store::exit_process(nezha::run_as_etcd(VERSION, parts));
     }
-    let cli = Cli::parse();
+    let matches = nezha_support::manual::join_help_lines(Cli::command()).get_matches();
+    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let code = match cli.command {
         None => nezha::run_process("kvd", cli.serve, parts),
         Some(KvdCommand::Serve(options)) => nezha::run_process("kvd", *options, parts),

@@ -62,6 +62,7 @@ mod failover {
     mod calls;
     pub(crate) mod leaders;
     mod sites;
+    mod transactions;
     mod write_ids;
 }
 

@@ -21,8 +21,10 @@ pub enum BenchCommand {
     #[command(after_help = YCSB_EXAMPLES)]
     Ycsb(YcsbArgs),
     /// Measure the raw disk: append records to files with an fdatasync after each.
+    #[command(after_help = "Example:\n  kvctl bench disk --dir /var/lib/nezha")]
     Disk(DiskArgs),
     /// Measure gRPC on loopback: send messages to a server that only answers them.
+    #[command(after_help = "Example:\n  kvctl bench echo --seconds 10")]
     Echo(EchoArgs),
 }
 

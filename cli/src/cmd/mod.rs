@@ -51,7 +51,7 @@ pub struct Cli {
     pub command: Command,
 }
 
-/// Commands.
+/// Commands, in the order of the groups in `help.rs`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Write a key
@@ -68,10 +68,15 @@ pub enum Command {
     /// Show the number and size of the keys below a prefix, the largest subtree first
     #[command(after_help = data::tree::DU_EXAMPLES)]
     Du(data::tree::DuArgs),
-    /// Write the keys of a file in the format of `scan -w jsonl`
-    Load(data::load::LoadArgs),
+    /// Compare keys, and run one of two lists of requests atomically
+    Txn(data::txn::TxnArgs),
     /// Print each change of the keys with a prefix, or run a command for it
     Watch(data::watch::WatchArgs),
+    /// Grant, renew, list and revoke leases, which delete their keys when they end
+    #[command(subcommand)]
+    Lease(data::lease::LeaseCommand),
+    /// Run a command while holding a lock
+    Lock(data::lock::LockArgs),
     /// List the past versions of a key
     History(data::history::HistoryArgs),
     /// List the keys with a prefix that have changed since a past time or revision
@@ -83,21 +88,21 @@ pub enum Command {
     /// Write, list and verify backups
     #[command(subcommand, after_help = backup::EXAMPLES)]
     Backup(backup::BackupCommand),
+    /// Write the keys of a file in the format of `scan -w jsonl`
+    Load(data::load::LoadArgs),
     /// Copy the keys, leases and users of etcd into an empty cluster
     Import(data::import::ImportArgs),
-    /// Compare keys, and run one of two lists of requests atomically
-    Txn(data::txn::TxnArgs),
-    /// Grant, renew, list and revoke leases, which delete their keys when they end
-    #[command(subcommand)]
-    Lease(data::lease::LeaseCommand),
-    /// Run a command while holding a lock
-    Lock(data::lock::LockArgs),
-    /// Check whether each endpoint serves linearizable reads and writes
-    Health(admin::health::HealthArgs),
     /// Show the health of the cluster and each member
     Status(admin::status::StatusArgs),
+    /// Check whether each endpoint serves linearizable reads and writes
+    Health(admin::health::HealthArgs),
     /// List the connections of all members, with their load and memory
     Clients(admin::clients::ClientsArgs),
+    /// Show or change the log level of each endpoint
+    LogLevel(admin::log_level::LogLevelArgs),
+    /// Benchmark the cluster, a disk or the network
+    #[command(after_help = bench::EXAMPLES)]
+    Bench(nezha_ycsb::BenchArgs),
     /// List, add, promote, update and remove members
     #[command(subcommand)]
     Member(admin::member::MemberCommand),
@@ -113,19 +118,14 @@ pub enum Command {
     /// Enable or disable authentication, and check the access of a user
     #[command(subcommand)]
     Auth(auth::AuthCommand),
-    /// Show or change the log level of each endpoint
-    LogLevel(admin::log_level::LogLevelArgs),
-    /// Purge the Raft log of each endpoint
-    Purge(admin::purge::PurgeArgs),
+    /// Check the consistency of the data
+    #[command(subcommand)]
+    Check(admin::check::CheckCommand),
     /// Verify all checksums of each endpoint, and wait for repairs
     Scrub(admin::scrub::ScrubArgs),
     /// Show and control garbage collection on each endpoint
     #[command(subcommand)]
     Gc(admin::gc::GcCommand),
-    /// Check the consistency of the data
-    #[command(subcommand)]
-    Check(admin::check::CheckCommand),
-    /// Benchmark the cluster, a disk or the network
-    #[command(after_help = bench::EXAMPLES)]
-    Bench(nezha_ycsb::BenchArgs),
+    /// Purge the Raft log of each endpoint
+    Purge(admin::purge::PurgeArgs),
 }

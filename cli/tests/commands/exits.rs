@@ -1,7 +1,7 @@
 //! Goal: exit codes, settings and help are as documented.
 //! Method: the real binary against a real kvd, and against fake servers that return errors.
 
-use std::io::Read;
+use std::io::{BufRead, BufReader, Read};
 use std::time::{Duration, Instant};
 
 use nezha_api::errors;
@@ -182,66 +182,89 @@ fn benchmark_errors() {
     assert!(refused.stderr.contains("not connected"), "{refused:?}");
 }
 
-#[test]
-fn every_help_has_examples() {
-    for path in [
-        &["put"][..],
-        &["get"],
-        &["del"],
-        &["scan"],
-        &["ls"],
-        &["du"],
-        &["load"],
-        &["watch"],
-        &["lock"],
-        &["txn"],
-        &["lease", "grant"],
-        &["lease", "revoke"],
-        &["lease", "keep-alive"],
-        &["lease", "list"],
-        &["lease", "time-to-live"],
-        &["status"],
-        &["member", "list"],
-        &["member", "add"],
-        &["member", "promote"],
-        &["member", "remove"],
-        &["leader", "show"],
-        &["leader", "transfer"],
-        &["user", "add"],
-        &["user", "passwd"],
-        &["user", "delete"],
-        &["user", "get"],
-        &["user", "list"],
-        &["user", "grant-role"],
-        &["user", "revoke-role"],
-        &["role", "add"],
-        &["role", "delete"],
-        &["role", "get"],
-        &["role", "list"],
-        &["role", "grant-permission"],
-        &["role", "revoke-permission"],
-        &["auth", "enable"],
-        &["auth", "disable"],
-        &["auth", "status"],
-        &["auth", "can"],
-        &["purge"],
-        &["scrub"],
-        &["import"],
-        &["diff"],
-        &["revert"],
-        &["gc", "status"],
-        &["gc", "run"],
-        &["gc", "pause"],
-        &["gc", "resume"],
-        &["check", "replicas"],
-        &["bench"],
-        &[],
-    ] {
-        let output = kvctl(&[path, &["--help"]].concat(), &[], b"");
-        assert_eq!(output.code, Some(0), "{path:?}");
-        assert!(output.text().contains("Example"), "{path:?}: {}", output.text());
-        assert!(output.text().contains("--endpoints"), "{path:?}");
+/// Checks the help of a command and of its subcommands. Returns their number.
+fn check_help(path: &[&str]) -> usize {
+    let output = kvctl(&[path, &["--help"]].concat(), &[], b"");
+    let text = output.text();
+    assert!(
+        output.code == Some(0) && text.contains("--endpoints"),
+        "{output:?}"
+    );
+    // Regression: clap wrapped the long lines of a paragraph again, which left their last words alone.
+    for lines in Vec::from_iter(text.lines()).windows(3) {
+        let is_prose = lines
+            .iter()
+            .all(|line| line.starts_with(|first: char| first != ' '));
+        let is_open = |line: &str| !line.ends_with(['.', ':']);
+        let is_ragged = is_open(lines[1]) && lines[1].len() < 40 && is_open(lines[0]);
+        assert!(!(is_prose && is_ragged), "{path:?}: {lines:#?}");
     }
+    let is_list = |block: &&str| {
+        let heading = block.lines().next().unwrap_or_default();
+        heading == "Commands:" || path.is_empty() && heading.ends_with(':') && !block.contains("  -")
+    };
+    let blocks = text
+        .split("\n\n")
+        .take_while(|block| !block.starts_with("Exit codes"));
+    let rows = blocks.filter(is_list).flat_map(|block| block.lines().skip(1));
+    let names = rows.filter_map(|row| row.strip_prefix("  ")?.split(' ').next());
+    let count: usize = names
+        .filter(|name| !name.is_empty())
+        .map(|name| check_help(&[path, &[name]].concat()))
+        .sum();
+    assert!(count > 0 || text.contains("Example"), "{path:?}: {text}");
+    count + 1
+}
+
+#[test]
+fn the_help_groups_the_commands_and_each_has_examples() {
+    let help = kvctl(&["--help"], &[], b"");
+    for group in [
+        "\n\nRead and write keys:\n  put ",
+        "\n\nUndo mistakes:\n  history ",
+    ] {
+        assert!(help.text().contains(group), "{}", help.text());
+    }
+    assert!(check_help(&[]) > 60);
+}
+
+#[test]
+fn a_command_of_etcdctl_names_its_replacement() {
+    for (line, advice) in [
+        ("get user/ --prefix", "`kvctl scan PREFIX`"),
+        ("get --limit=5 user/", "`kvctl scan PREFIX --limit N`"),
+        ("-w table endpoint status --cluster", "`kvctl status`"),
+        ("endpoint health", "`kvctl health`"),
+        ("snapshot save file", "`kvctl backup save FILE`"),
+        ("check perf", "`kvctl bench`"),
+        ("put snapshot value --unknown", "unexpected argument '--unknown'"),
+        ("statsu", "'status'"),
+    ] {
+        let output = kvctl(&Vec::from_iter(line.split(' ')), &[], b"");
+        assert!(output.is(2, "").stderr.contains(advice), "{output:?}");
+    }
+}
+
+#[test]
+fn a_command_reports_at_once_that_it_waits_for_a_connection() {
+    let server = Kvd::stopped();
+    let args = [
+        "--endpoints",
+        &server.endpoint,
+        "--timeout",
+        "60s",
+        "put",
+        "k",
+        "v",
+    ];
+    let mut child = command(&args, &[]).spawn().unwrap();
+    let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
+    let line = lines.next().unwrap().unwrap();
+    let expected = format!("cannot connect to any endpoint, retrying: {}: ", server.endpoint);
+    assert!(line.starts_with(&expected), "{line}");
+    let _server = server.spawn("");
+    assert_eq!(child.wait_with_output().unwrap().stdout, b"OK\n");
+    assert!(lines.next().is_none());
 }
 
 #[test]

@@ -61,7 +61,7 @@ fn a_scan_in_each_encoding_is_loaded() {
     let before = server.run(&["scan"]);
     for encoding in ["auto", "utf8", "hex", "base64", "escape"] {
         let dump = server.run(&["scan", "-w", "jsonl", "--encoding", encoding]);
-        server.run(&["del", "--prefix", ""]).is(0, "3\n");
+        server.run(&["del", "--all"]).prints("3\n");
         server
             .run_with_input(&["load", "-"], &dump.stdout)
             .is(0, "written: 3 (12B), skipped: 0\n");
@@ -108,7 +108,7 @@ fn an_invalid_line_ends_the_load() {
             [row("a", ""), "\r".into(), row("b", ""), line.into(), row("c", "")],
         );
         reports(&output.is(2, "").stderr, &format!("line 4: {cause}"), 2, 0, 4);
-        server.run(&["del", "--prefix", ""]).is(0, "2\n");
+        server.run(&["del", "--all"]).prints("2\n");
     }
     let input = format!("ignored\n{}\ninvalid", row("a", ""));
     let continued = server.run_with_input(&["load", "-", "--from-line", "2"], input.as_bytes());
@@ -145,7 +145,7 @@ fn rows_keep_their_leases_or_are_skipped() {
     let (kept, ended) = (put("kept"), put("ended"));
     let dump = server.run(&["scan", "-w", "jsonl"]);
     server.run(&["lease", "revoke", ended.as_str().unwrap()]);
-    server.run(&["del", "--prefix", ""]).is(0, "1\n");
+    server.run(&["del", "--all"]).prints("1\n");
     let output = load(&server, [dump.text().to_owned()]);
     assert_eq!(output.json(), json!({ "written": 1, "bytes": 5, "skipped": 1 }));
     assert!(output.stderr.starts_with("warning: skipped 1 "), "{output:?}");

@@ -7,7 +7,7 @@ use futures::future::join_all;
 use nezha_api::errors::Reason;
 use nezha_api::etcd::{RangeRequest, WatchCreateRequest};
 use nezha_api::v1::ScanRequest;
-use nezha_client::{Client, ClientOptions, Condition, Credentials, Watch};
+use nezha_client::{Client, ClientOptions, Credentials, Watch};
 use tempfile::NamedTempFile;
 use tokio::time::{Instant, sleep};
 
@@ -44,7 +44,7 @@ async fn puts_and_a_watch_survive_enabling_and_expiry() {
     let writers = (0..8).map(|_| async {
         let mut revisions = Vec::new();
         while Instant::now() < end {
-            revisions.push(alice.put(KEY, "v", Condition::None).await.unwrap().mod_revision);
+            revisions.push(alice.put(KEY, "v").await.unwrap().mod_revision);
         }
         revisions
     });
@@ -101,7 +101,7 @@ async fn calls_share_a_login_and_its_failure() {
     for (user, expected) in users {
         let client = client(&server, user);
         for _ in 0..3 {
-            for result in join_all((0..20).map(|_| client.put(KEY, "v", Condition::None))).await {
+            for result in join_all((0..20).map(|_| client.put(KEY, "v"))).await {
                 assert_eq!(result.map(drop).map_err(|error| error.reason()), expected);
             }
         }

@@ -70,7 +70,7 @@ fn range_deletes() {
         ("d", "6"),
     ];
     server.insert(&rows);
-    server.run(&["del", "--prefix", "b/"]).is(0, "2\n");
+    server.run(&["del", "--prefix", "b/"]).prints("2\n");
     server.run(&["del", "--prefix", "b/"]).is(0, "0\n");
     server.run(&["del", "a", "--range", "c"]).is(0, "2\n");
     let header = server.header(false, 10);

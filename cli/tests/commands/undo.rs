@@ -6,7 +6,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::{Command, Stdio};
 
-use nezha_client::{Client, ClientOptions, Condition};
+use nezha_client::{Client, ClientOptions};
 use serde_json::json;
 
 use crate::auth::{enable, run_as, with_users};
@@ -27,11 +27,11 @@ fn contains(text: &str, parts: &[&str]) {
     }
 }
 
-/// Runs a revert on a terminal, and calls `answer` when it asks. Returns all its output.
+/// Runs kvctl on a terminal, and calls `answer` when it asks. Returns all its output.
 #[track_caller]
 fn ask(server: &Kvd, code: i32, args: &str, answer: impl FnOnce() -> &'static str) -> String {
     let mut child = Command::new("script")
-        .args(["-qefc", &format!("exec \"$KVCTL\" revert {args}"), "/dev/null"])
+        .args(["-qefc", &format!("exec \"$KVCTL\" {args}"), "/dev/null"])
         .env("KVCTL", command(&[], &[]).get_program())
         .envs([("KVCTL_ENDPOINTS", server.endpoint()), ("SHELL", "/bin/sh")])
         .stdin(Stdio::piped())
@@ -84,7 +84,7 @@ fn formats_and_confirmation() {
     );
     for (code, answer) in [(1, "\n"), (130, "\x03")] {
         contains(
-            &ask(&server, code, "a/ --rev 4", || answer),
+            &ask(&server, code, "revert a/ --rev 4", || answer),
             &["nothing was changed"],
         );
     }
@@ -113,7 +113,7 @@ fn keys_that_change_before_the_answer_are_not_overwritten() {
     server.insert(&[("k1", "old"), ("k2", "old"), ("k3", "old"), ("k4", "old")]);
     run(&server, 0, "del --prefix k");
     server.insert(&[("k2", "bad"), ("k5", "bad")]);
-    let text = ask(&server, 13, "k --rev 5 -w jsonl", || {
+    let text = ask(&server, 13, "revert k --rev 5 -w jsonl", || {
         server.insert(&[("k2", "new"), ("k3", "new"), ("k5", "new"), ("k6", "new")]);
         "y\n"
     });
@@ -134,7 +134,7 @@ async fn keys_are_restored_only_with_their_leases() {
     }
     run(&server, 0, "del --prefix k");
     run(&server, 0, "lease revoke 1");
-    let text = ask(&server, 13, "k --rev 4", || {
+    let text = ask(&server, 13, "revert k --rev 4", || {
         run(&server, 0, "lease revoke 2");
         "yes\n"
     });
@@ -195,10 +195,10 @@ async fn random_reverts_equal_a_model() {
             let key = format!("{}{}", ["a", "k", "k", "k", "l"][below(5)], below(15));
             let header = if let Some(&value) = ["", "x", "y"].get(below(4)) {
                 model.insert(key.clone(), value);
-                client.put(key, value, Condition::None).await.unwrap().header
+                client.put(key, value).await.unwrap().header
             } else {
                 model.remove(&key);
-                client.delete(key, Condition::None).await.unwrap().header
+                client.delete(key).await.unwrap().header
             };
             states.push((header.revision, model.clone()));
         }
@@ -221,4 +221,69 @@ async fn random_reverts_equal_a_model() {
         run(&server, 0, "scan").is(0, &String::from_iter(rows));
         run(&server, 0, &format!("diff k --rev {revision}")).is(0, "");
     }
+}
+
+/// Deletes a prefix, and returns the command that undoes this.
+fn undo_command(server: &Kvd, args: &[&str]) -> Option<String> {
+    let deleted = server.run(&[&["del"], args].concat());
+    assert_eq!(deleted.code, Some(0), "{deleted:?}");
+    let command = deleted
+        .stderr
+        .strip_prefix("to undo this and all later writes to the prefix: ");
+    assert!(command.is_some() || deleted.stderr.is_empty(), "{deleted:?}");
+    command.map(|command| command.trim_end().to_owned())
+}
+
+#[test]
+fn a_delete_of_a_prefix_prints_a_command_that_undoes_it() {
+    let server = Kvd::start();
+    server.insert(&[("a/1", "1"), ("it's $x", "2"), ("\u{1}a", "3")]);
+    server.run(&["put", "--", "-x", "4"]).is(0, "OK\n");
+    let rows = server.run(&["scan"]);
+    for args in [
+        &["--prefix", "a/"][..],
+        &["--prefix", "it's $"],
+        &["--prefix", "\u{1}"],
+        &["--prefix", "--", "-"],
+        &["--prefix", "61", "--encoding", "hex"],
+        &["--all"],
+    ] {
+        let line = undo_command(&server, args)
+            .unwrap()
+            .replacen("kvctl", "\"$0\" ", 1);
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &line.replacen("revert", "revert --yes", 1)]);
+        let reverted = shell.arg(command(&[], &[]).get_program()).output().unwrap();
+        assert!(reverted.status.success(), "{line}: {reverted:?}");
+        server.run(&["scan"]).is(0, rows.text());
+    }
+    assert_eq!(undo_command(&server, &["--prefix", "absent/"]), None);
+}
+
+#[test]
+fn a_delete_prints_no_command_if_the_history_lacks_the_values() {
+    for options in ["--history=off", "--history-bytes-max=1MiB"] {
+        let server = Kvd::start_with(options);
+        server.insert(&[("a/1", &"v".repeat(2 << 20))]);
+        assert_eq!(undo_command(&server, &["--prefix", "a/"]), None, "{options}");
+    }
+}
+
+#[test]
+fn a_delete_of_all_keys_needs_a_confirmation() {
+    let server = Kvd::start();
+    server.insert(&[("a", "1")]);
+    for args in [
+        &["del", "--prefix", ""][..],
+        &["del", "00", "--range", "", "--encoding", "hex"],
+        &["del", "a", "--all"],
+        &["del", "a", "--prefix", "--all"],
+    ] {
+        contains(&server.run(args).is(2, "").stderr, &["--all"]);
+    }
+    ask(&server, 1, "del --prefix ''", || "\n");
+    server.run(&["get", "a"]).is(0, "1");
+    ask(&server, 0, "del --prefix ''", || "y\n");
+    server.run(&["scan"]).is(0, "");
+    server.run(&["del", "--prefix", "", "--all"]).is(0, "0\n");
 }

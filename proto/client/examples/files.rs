@@ -9,7 +9,7 @@
 use anyhow::{Context, Result, bail, ensure};
 use nezha_client::etcd::{Compare, RequestOp, TxnRequest};
 use nezha_client::v1::ScanRequest;
-use nezha_client::{Client, ClientOptions, Condition, Consistency};
+use nezha_client::{Client, ClientOptions, Consistency};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, stdin, stdout};
 
 const USAGE: &str = "usage: files ENDPOINT,... (put NAME < FILE | get NAME > FILE)";
@@ -32,7 +32,7 @@ async fn main() -> Result<()> {
 
 async fn put(client: &Client, name: &str) -> Result<()> {
     let key = |suffix: &str| format!("files/{name}/{suffix}");
-    let upload = client.put(key("upload"), "", Condition::None).await?.mod_revision;
+    let upload = client.put(key("upload"), "").await?.mod_revision;
     // Only the newest upload may write, because it deletes the chunks of all others.
     let write = async |operations: Vec<RequestOp>| {
         let is_newest = Compare::mod_revision_is(key("upload"), upload);
@@ -57,7 +57,7 @@ async fn put(client: &Client, name: &str) -> Result<()> {
 
 async fn get(client: &Client, name: &str) -> Result<()> {
     let key = format!("files/{name}/current");
-    let current = client.get(key, Consistency::Linearizable).await?;
+    let current = client.get_versioned(key, Consistency::Linearizable).await?;
     // At the revision of this read, the chunks exist even if an upload has replaced the file since. If
     // this revision is compacted before the scan starts, the scan fails, and the caller must read again.
     let mut chunks = client.scan(ScanRequest {

@@ -190,6 +190,11 @@ impl Client {
             }
             let follow_leader = matches!(kind, CallKind::Write | CallKind::Read);
             let Some(endpoint) = pool.next(follow_leader, kind != CallKind::StaleRead, &tried) else {
+                if !pool.knows_cluster_id()
+                    && failures.iter().all(|each| each.kind == FailureKind::Unreachable)
+                {
+                    (options.on_unreachable)(&failures);
+                }
                 // All endpoints failed: back off before the next round, at least as long as a server has
                 // requested.
                 let drawn = full_jitter(options.backoff_base, options.backoff_max, rounds);

@@ -57,6 +57,17 @@ pub enum ClientError {
         /// Progress of the scan.
         at: Box<ScanPosition>,
     },
+    /// Other writes have changed keys that a transaction has read. It had no effect.
+    #[error("transaction conflict: other clients kept changing keys that were read; nothing was written")]
+    Conflict,
+    /// A put of [`Client::put_many`](crate::Client::put_many) has failed.
+    #[error("put failed: {cause}; the first {written} pairs were written, and later ones may have been")]
+    Incomplete {
+        /// Number of pairs at the start of the list that are all written.
+        written: usize,
+        /// The error of one put.
+        cause: Box<ClientError>,
+    },
     /// The lease of a session has expired, was revoked, or is no longer renewed.
     #[error("the session is over: its lease has ended, or is no longer renewed")]
     SessionEnded,
@@ -102,6 +113,7 @@ impl ClientError {
     pub fn api_error(&self) -> Option<&ApiError> {
         match self {
             ClientError::Refused { error, .. } => Some(error),
+            ClientError::Incomplete { cause, .. } => cause.api_error(),
             _ => None,
         }
     }

@@ -9,15 +9,16 @@
 //!
 //! | Task | Start at | Program in `examples/` |
 //! |---|---|---|
-//! | Read many keys | [`Client::scan`] | `files.rs` |
-//! | Change several keys atomically | [`Client::txn`], [`etcd::TxnRequest::when`] | `files.rs` |
+//! | Write or read many keys | [`Client::put_many`], [`Client::get_many`] | `bank.rs` |
+//! | Read a prefix | [`Client::scan_prefix`], [`Client::scan`] | `bank.rs`, `files.rs` |
+//! | Change several keys atomically | [`Client::transaction`], [`Client::txn`] | `bank.rs`, `files.rs` |
 //! | Follow changes | [`Client::watch`] | `discovery.rs` |
 //! | Write keys that end with their process | [`Client::session`] | `discovery.rs` |
 //! | Take a lock, or elect a leader | [`Session::lock`] | `election.rs` |
 //! | Set timeouts, TLS and the user | [`ClientOptions`] | |
 //!
 //! The client finds the leader, and retries each request for which that is safe. A write that fails
-//! with [`ClientError::OutcomeUnknown`] may still take effect: use a [`Condition`] if you must repeat it.
+//! with [`ClientError::OutcomeUnknown`] may still take effect: use [`Client::put_if`] if you must repeat it.
 //!
 //! - Every call has a timeout ([`ClientOptions::timeout`]) for all its attempts. Large values may take
 //!   longer.
@@ -52,6 +53,7 @@ pub use api::kv::{Condition, DeleteResult, GetResult, PutResult, VersionedValue}
 pub use api::lock::Lock;
 pub use api::scan::Scan;
 pub use api::session::Session;
+pub use api::txn::Transaction;
 pub use api::watch::{Watch, WatchUpdate};
 #[doc(hidden)]
 pub use endpoint::strip_scheme;

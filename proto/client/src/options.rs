@@ -3,6 +3,7 @@ use std::time::Duration;
 use nezha_transport::Dialer;
 use tokio::time::Instant;
 
+use super::error::EndpointFailure;
 use super::login::Credentials;
 
 /// Options of a [`Client`](super::Client).
@@ -42,6 +43,9 @@ pub struct ClientOptions {
     /// rejects the token, the client logs in again and repeats the call. Calls also work while authentication
     /// is off. Default: none, so the user is the common name of the client certificate.
     pub credentials: Option<Credentials>,
+    /// Called after each round of attempts in which no endpoint has accepted a connection, until the first
+    /// call has succeeded. The call continues. Default: does nothing.
+    pub on_unreachable: fn(&[EndpointFailure]),
 }
 
 impl ClientOptions {
@@ -65,6 +69,7 @@ impl Default for ClientOptions {
             pipelined: true,
             dialer: Dialer::default(),
             credentials: None,
+            on_unreachable: |_| {},
         }
     }
 }

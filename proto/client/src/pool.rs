@@ -92,6 +92,11 @@ impl Pool {
         healthy.or(candidates.first()).cloned()
     }
 
+    /// Whether a response has named the cluster.
+    pub(crate) fn knows_cluster_id(&self) -> bool {
+        self.cluster_id.load(Ordering::Relaxed) != 0
+    }
+
     /// Returns the endpoint with this address, or creates one outside of the pool.
     pub(crate) fn get(&self, address: &str, options: &ClientOptions) -> Result<Arc<Endpoint>, ClientError> {
         let plain = strip_scheme(address);

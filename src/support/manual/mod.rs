@@ -25,6 +25,26 @@ pub fn write_if_requested(command: fn() -> Command) {
     }
 }
 
+/// Joins the lines of each sentence in the notes of all commands, so that `--help` wraps them only once.
+/// Man pages keep the line breaks.
+pub fn join_help_lines(mut command: Command) -> Command {
+    if let Some(notes) = command.get_after_help().map(ToString::to_string) {
+        let is_prose = |line: &str| !line.is_empty() && !line.starts_with(' ');
+        let (mut text, mut is_unfinished) = (String::new(), false);
+        for line in notes.lines() {
+            text.push(if is_unfinished && is_prose(line) {
+                ' '
+            } else {
+                '\n'
+            });
+            text += line;
+            is_unfinished = is_prose(line) && !line.ends_with(['.', ':']);
+        }
+        command = command.after_help(text.trim_start().to_owned());
+    }
+    command.mut_subcommands(join_help_lines)
+}
+
 fn write(command: Command, dir: &Path) -> io::Result<()> {
     let name = command.get_name().to_owned();
     // `--help` omits the options for tuning.

@@ -89,10 +89,16 @@ def examples(start):
 
 def test_rust_hello(examples):
     assert 'include_str!("../examples/hello.rs")' in (ROOT / "proto/client/src/lib.rs").read_text(), "not on the first page"
-    # The second run finds the key of the first one.
-    for _ in range(2):
-        lines = examples.run("hello", text=True).splitlines()
-        assert lines == ["wrote hi: true", "wrote hey: false", 'now: Some(b"hi")', 'at first: Some(b"hello")'], lines
+    source = (SOURCES / "hello.rs").read_text().splitlines(keepends=True)
+    assert len(source) <= 10
+    assert f"```rust\n{''.join(source[2:])}```" in (ROOT / "docs/using/clients.md").read_text(), "clients.md has another program"
+    assert examples.run("hello", text=True) == 'Some(b"hello")\n'
+
+
+def test_rust_bank(examples):
+    assert examples.run("bank", "30", text=True) == "bank/ada: 70\nbank/bob: 30\n"
+    refused = subprocess.run(examples.command("bank", "101"), capture_output=True, timeout=PROGRAM_TIMEOUT)
+    assert refused.returncode == 1 and b"not enough money" in refused.stderr, refused
 
 
 def test_rust_files(examples):

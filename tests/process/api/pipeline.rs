@@ -313,7 +313,10 @@ fn a_pipelined_client_follows_the_leader() {
         // The client sends one write at a time, so at most one write has an unknown outcome.
         assert!(acknowledged.len() >= 99, "{} of 100", acknowledged.len());
         for key in acknowledged {
-            let got = client.get(key.clone(), Consistency::Linearizable).await.unwrap();
+            let got = client
+                .get_versioned(key.clone(), Consistency::Linearizable)
+                .await
+                .unwrap();
             assert_eq!(got.found.map(|found| found.value), Some(Bytes::from(key)));
         }
     });
@@ -323,10 +326,7 @@ fn a_pipelined_client_follows_the_leader() {
 async fn write(client: &Client, keys: Range<u32>) -> Vec<String> {
     let mut acknowledged = Vec::new();
     for key in keys.map(|n| format!("follow/{n}")) {
-        match client
-            .put(key.clone(), key.clone(), nezha_client::Condition::None)
-            .await
-        {
+        match client.put(key.clone(), key.clone()).await {
             Ok(_) => acknowledged.push(key),
             Err(ClientError::OutcomeUnknown { .. }) => {}
             Err(other) => panic!("{key}: {other}"),

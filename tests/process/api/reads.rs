@@ -132,7 +132,10 @@ fn a_follower_that_lags_sends_the_client_to_the_leader() {
         assert!(error.contains("etcdserver: request timed out"), "{error}");
         assert_eq!(http(&endpoint, "/readyz").await.0, 503);
         let client = nezha_client::Client::connect([&endpoint], ClientOptions::default()).unwrap();
-        let got = client.get("key", Consistency::Linearizable).await.unwrap();
+        let got = client
+            .get_versioned("key", Consistency::Linearizable)
+            .await
+            .unwrap();
         assert_eq!(got.found.unwrap().value, "new");
 
         drop(tracer);

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use nezha_api::etcd::{RangeRequest, RequestOp, TxnRequest, WatchCreateRequest};
 use nezha_api::prefix_range;
-use nezha_client::{Client, ClientError, ClientOptions, Condition, Lock, Watch};
+use nezha_client::{Client, ClientError, ClientOptions, Lock, Watch};
 use nezha_jepsen::cluster::process::Process;
 use nezha_jepsen::cluster::programs::program;
 use nezha_jepsen::cluster::{Cluster, Node, SERVING_PATIENCE, block_on, tls};
@@ -121,7 +121,7 @@ fn the_client_resumes_after_a_kill_and_a_pause() {
         let writer = client(&cluster.nodes);
         let writes = tokio::spawn(async move {
             loop {
-                let _ = writer.put("counter", "value", Condition::None).await;
+                let _ = writer.put("counter", "value").await;
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         });

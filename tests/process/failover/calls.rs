@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use futures::future::join_all;
 use nezha_api::v1::ScanRequest;
-use nezha_client::{Client, ClientOptions, Condition};
+use nezha_client::{Client, ClientOptions};
 use nezha_jepsen::cluster::programs::{program, run};
 use nezha_jepsen::cluster::{CALL_PATIENCE, Cluster, Network, SERVING_PATIENCE, block_on, eventually, tls};
 use rustix::process::Signal;
@@ -57,7 +57,7 @@ impl Writer {
         let (key, lease) = (encode(&name), self.id << 32 | round);
         let version = match self.kind {
             Kind::Client(_) => {
-                let put = self.client.put(name, "value", Condition::None).await.unwrap();
+                let put = self.client.put(name, "value").await.unwrap();
                 return self.check_put(&key, round, put.mod_revision).await;
             }
             Kind::Put => {

@@ -106,7 +106,10 @@ async fn read(endpoint: String) -> Vec<u8> {
     };
     let client = Client::connect([endpoint], options).unwrap();
     let started = Instant::now();
-    let response = client.get("large", Consistency::Linearizable).await.unwrap();
+    let response = client
+        .get_versioned("large", Consistency::Linearizable)
+        .await
+        .unwrap();
     assert!(started.elapsed() > TRANSFER_MIN);
     response.found.unwrap().value.to_vec()
 }

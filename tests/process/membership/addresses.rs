@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use nezha_client::{Client, ClientOptions, Condition};
+use nezha_client::{Client, ClientOptions};
 use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on, eventually};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -139,7 +139,7 @@ fn the_client_writes_nothing_to_another_cluster_and_returns_to_its_own() {
         node.start();
         let client = client(&name.addr);
         let put = || async {
-            let put = client.put("key", "value", Condition::None).await;
+            let put = client.put("key", "value").await;
             put.map_err(|error| error.to_string())
         };
         eventually("the first put", SERVING_PATIENCE, put).await;

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 use nezha_api::peer::peer_service_client::PeerServiceClient;
 use nezha_api::peer::{IdentifyRequest, VoteRequest};
 use nezha_api::v1::Consistency;
-use nezha_client::{Client, ClientOptions, Condition, ConnectorOptions, Dialer};
+use nezha_client::{Client, ClientOptions, ConnectorOptions, Dialer};
 use nezha_jepsen::cluster::programs::{program, run};
 use nezha_jepsen::cluster::{Cluster, Node, block_on, eventually, tls};
 use nezha_transport::{Authority, ClusterCertificates, IssuedCertificate};
@@ -163,11 +163,11 @@ async fn load(endpoints: &[String], dialer: &Dialer, stop: &AtomicBool) -> u64 {
         };
         let client = Client::connect(endpoints, options).unwrap();
         let value = rounds.to_string();
-        client
-            .put("rotated", value.clone(), Condition::None)
+        client.put("rotated", value.clone()).await.unwrap();
+        let got = client
+            .get_versioned("rotated", Consistency::Linearizable)
             .await
             .unwrap();
-        let got = client.get("rotated", Consistency::Linearizable).await.unwrap();
         assert_eq!(got.found.unwrap().value, value);
     }
     rounds
@@ -236,7 +236,7 @@ fn certificates_and_ca_are_replaced_during_load_without_a_failed_request() {
             };
             let client = Client::connect(&endpoints, options).unwrap();
             client
-                .get("x", Consistency::Linearizable)
+                .get_versioned("x", Consistency::Linearizable)
                 .await
                 .map_err(|e| e.to_string())
         })

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nezha_api::v1;
-use nezha_client::{Client, ClientError, ClientOptions, Condition, FailureKind};
+use nezha_client::{Client, ClientError, ClientOptions, FailureKind};
 
 use super::{Driver, ScannedRecord};
 use crate::args::{Consistency, YcsbArgs};
@@ -46,7 +46,7 @@ impl NezhaDriver {
 
 impl Driver for NezhaDriver {
     async fn put(&mut self, key: Bytes, value: Bytes) -> Result<(), OpError> {
-        let put = self.client.put(key, value, Condition::None).await;
+        let put = self.client.put(key, value).await;
         if put.map_err(|error| error_of_client(&error))?.succeeded {
             return Ok(());
         }
@@ -58,7 +58,7 @@ impl Driver for NezhaDriver {
     }
 
     async fn get(&mut self, key: Bytes) -> Result<Option<Bytes>, OpError> {
-        let get = self.client.get(key, self.consistency).await;
+        let get = self.client.get_versioned(key, self.consistency).await;
         let get = get.map_err(|error| error_of_client(&error))?;
         Ok(get.found.map(|found| found.value))
     }

@@ -148,7 +148,11 @@ impl BackupSource {
     /// Starts with the members of --endpoints.
     pub fn new(context: &Context) -> Result<BackupSource, ClientError> {
         let mut source = BackupSource {
-            options: context.options_without_deadline(TRANSFER_TIMEOUT),
+            options: ClientOptions {
+                // Each client has only one of the members.
+                on_unreachable: |_| {},
+                ..context.options_without_deadline(TRANSFER_TIMEOUT)
+            },
             members: Vec::new(),
             next_discovery: Instant::now(),
         };

@@ -1,14 +1,16 @@
 use clap::Args;
 use nezha_api::etcd::{DeleteRangeRequest, RangeRequest};
 use nezha_api::prefix_range;
+use nezha_api::v1::ScanRequest;
 use nezha_client::Condition;
 use serde::Serialize;
 
 use super::put::condition_not_met;
 use crate::args::Format;
 use crate::context::Context;
+use crate::encoding::Encoding;
 use crate::error::CliError;
-use crate::output::{HeaderJson, format_table, print, print_json, print_line};
+use crate::output::{HeaderJson, confirm, format_table, print, print_json, print_line};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -16,18 +18,24 @@ Examples:
   kvctl del lock --if-revision 17
   kvctl del --prefix user/
   kvctl del a --range c
+  kvctl del --all
 
-Prints the number of deleted keys. --prefix and --range delete atomically, without a confirmation.
-An empty KEY with --prefix deletes all keys.
+Prints the number of deleted keys. --prefix, --range and --all delete atomically.
+After --prefix and --all, prints the command that undoes the delete to stderr, if the history has the values.
+If --prefix or --range selects all keys, asks for confirmation, or exits with 2 without a terminal.
 JSON keys: succeeded, deleted, mod_revision, cluster_id, node_id, leader_id, term, revision; without
-mod_revision and leader_id for --prefix and --range.";
+mod_revision and leader_id for several keys.";
 
 /// Arguments of `kvctl del`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct DelArgs {
     /// Key
-    key: String,
+    #[arg(required_unless_present = "all")]
+    key: Option<String>,
+    /// Delete all keys, without a confirmation
+    #[arg(long, conflicts_with = "if_revision")]
+    all: bool,
     /// Delete all keys that start with KEY
     #[arg(long, conflicts_with_all = ["range", "if_revision"])]
     prefix: bool,
@@ -51,21 +59,12 @@ struct DelJson {
 
 /// Deletes one key or a range.
 pub async fn run(context: &Context, args: DelArgs) -> Result<(), CliError> {
-    let key = context.key(&args.key)?;
-    if args.prefix || args.range.is_some() {
-        let end = args.range.map(|end| context.key(&end)).transpose()?;
-        let request = delete_request(select(key, args.prefix, end));
-        let response = context.client.delete_range(request).await?;
-        let json = DelJson {
-            succeeded: true,
-            deleted: response.deleted.cast_unsigned(),
-            mod_revision: None,
-            header: response.header.into(),
-        };
-        return show(context, &json);
+    let key = context.key(args.key.as_deref().unwrap_or_default())?;
+    if args.all || args.prefix || args.range.is_some() {
+        return delete_range(context, key, args).await;
     }
     let condition = args.if_revision.map_or(Condition::None, Condition::ModRevision);
-    let result = context.client.delete(key, condition).await?;
+    let result = context.client.delete_if(key, condition).await?;
     let json = DelJson {
         succeeded: result.succeeded,
         deleted: result.deleted.into(),
@@ -78,6 +77,66 @@ pub async fn run(context: &Context, args: DelArgs) -> Result<(), CliError> {
     } else {
         Err(condition_not_met(condition, result.mod_revision))
     }
+}
+
+async fn delete_range(context: &Context, key: Vec<u8>, args: DelArgs) -> Result<(), CliError> {
+    let end = args.range.map(|end| context.key(&end)).transpose()?;
+    let prefix = end.is_none().then(|| key.clone());
+    let request = delete_request(select(key, prefix.is_some(), end));
+    // One zero byte is the first possible key, and as an end it sets no limit.
+    let selects_all = matches!((&request.key[..], &request.range_end[..]), ([] | [0], [0]));
+    if args.all && !selects_all {
+        let text = "--all deletes all keys; remove it to delete one key, a prefix or a range";
+        return Err(CliError::Usage(text.into()));
+    }
+    if selects_all && !args.all {
+        context.progress.set("nothing was deleted");
+        let question = format!("delete ALL keys of {}?", context.endpoints.join(","));
+        confirm(&question, "add --all to delete all keys", "nothing was deleted")?;
+        context.progress.clear();
+    }
+    let response = context.client.delete_range(request).await?;
+    let revision = response
+        .header
+        .map_or(0, |header| header.revision.cast_unsigned());
+    let json = DelJson {
+        succeeded: true,
+        deleted: response.deleted.cast_unsigned(),
+        mod_revision: None,
+        header: response.header.into(),
+    };
+    context
+        .progress
+        .set(format!("{} keys were deleted", json.deleted));
+    show(context, &json)?;
+    if let Some(prefix) = prefix.filter(|_| json.deleted > 0)
+        && let Some(command) = undo_command(context, prefix, revision - 1).await
+    {
+        nezha_support::errln!("to undo this and all later writes to the prefix: {command}");
+    }
+    Ok(())
+}
+
+/// Returns the command that reverts `prefix` to `revision`, if the user can read it at this revision.
+async fn undo_command(context: &Context, prefix: Vec<u8>, revision: u64) -> Option<String> {
+    let (encoding, quoted) = context.encoding.for_shell(&prefix);
+    let mut scan = context.client.scan(ScanRequest {
+        prefix: prefix.into(),
+        revision,
+        keys_only: true,
+        limit_rows: 1,
+        ..ScanRequest::default()
+    });
+    scan.next().await.ok()??;
+    let mut options = format!("--revision {revision}{}", context.connection_args);
+    if encoding != Encoding::Auto {
+        options += &format!(" --encoding {}", encoding.name());
+    }
+    Some(if quoted.starts_with("'-") {
+        format!("kvctl revert {options} -- {quoted}")
+    } else {
+        format!("kvctl revert {quoted} {options}")
+    })
 }
 
 fn show(context: &Context, json: &DelJson) -> Result<(), CliError> {

@@ -121,12 +121,7 @@ fn continuation(context: &Context, args: &ScanArgs, revision: u64, last: &[u8]) 
     if !args.reverse {
         key.push(0);
     }
-    let encoding = if context.encoding.round_trips(&key) {
-        context.encoding
-    } else {
-        Encoding::Escape
-    };
-    let text = encoding.encode(&key).replace('\'', r"'\''");
+    let (encoding, text) = context.encoding.for_shell(&key);
     // The revision of a relative time would change.
     let past = if revision == 0 {
         String::new()
@@ -134,9 +129,9 @@ fn continuation(context: &Context, args: &ScanArgs, revision: u64, last: &[u8]) 
         format!(" --revision {revision}")
     };
     if encoding == context.encoding {
-        format!("{option} '{text}'{past}")
+        format!("{option} {text}{past}")
     } else {
-        format!("--encoding {} {option} '{text}'{past}", encoding.name())
+        format!("--encoding {} {option} {text}{past}", encoding.name())
     }
 }
 

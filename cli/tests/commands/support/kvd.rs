@@ -34,13 +34,18 @@ impl Kvd {
 
     /// As [`Kvd::start`], with further options of kvd.
     pub fn start_with(options: &str) -> Kvd {
-        let mut kvd = Kvd::stopped();
-        let options = Vec::from_iter(OPTIONS.split(' ').chain(options.split_whitespace()));
-        kvd.cluster = kvd.cluster.with_options(&options);
-        kvd.cluster.start_all();
+        let kvd = Kvd::stopped().spawn(options);
         kvd.run(&["--timeout", "60s", "get", "k", "--allow-missing"])
-            .is(0, "");
+            .prints("");
         kvd
+    }
+
+    /// Starts a stopped node with further options, and does not wait for it.
+    pub fn spawn(mut self, options: &str) -> Kvd {
+        let options = Vec::from_iter(OPTIONS.split(' ').chain(options.split_whitespace()));
+        self.cluster = self.cluster.with_options(&options);
+        self.cluster.start_all();
+        self
     }
 
     /// Runs a command line that kvctl has printed, with the directory of this node for `DIR`.

@@ -50,6 +50,13 @@ impl Output {
         self
     }
 
+    /// Asserts success and exact stdout. Allows hints on stderr.
+    #[track_caller]
+    pub fn prints(&self, stdout: &str) -> &Output {
+        assert_eq!((self.code, self.text()), (Some(0), stdout), "{self:?}");
+        self
+    }
+
     pub fn text(&self) -> &str {
         std::str::from_utf8(&self.stdout).unwrap()
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use nezha_api::v1::Member;
-use nezha_client::{Client, ClientError, ClientOptions, Condition, MemberRef};
+use nezha_client::{Client, ClientError, ClientOptions, MemberRef};
 use thiserror::Error;
 
 use super::{IsolatedCluster, Machine};
@@ -144,7 +144,7 @@ impl IsolatedCluster {
             let running = self.is_running(i)?;
             let endpoint = self.members[i].node.client.clone();
             let response = self.api(&[endpoint], Duration::from_secs(2), async |api| {
-                api.get("harness/serving", nezha_api::v1::Consistency::Linearizable)
+                api.get_versioned("harness/serving", nezha_api::v1::Consistency::Linearizable)
                     .await
             })?;
             let Err(error) = response else { return Ok(()) };
@@ -178,7 +178,7 @@ impl IsolatedCluster {
     /// Writes a key, for tests of this module.
     pub fn put(&self, key: &str, value: Vec<u8>, patience: Duration) -> Result<()> {
         self.api(&self.endpoints(), patience, async |api| {
-            api.put(key.to_owned(), value, Condition::None).await
+            api.put(key.to_owned(), value).await
         })?
         .with_context(|| format!("cannot write {key}"))?;
         Ok(())

@@ -140,7 +140,7 @@ impl Connection {
         let key = Bytes::copy_from_slice(key.as_bytes());
         match self {
             Connection::Client(client) => {
-                let got = client.get(key, Consistency::Linearizable).await?;
+                let got = client.get_versioned(key, Consistency::Linearizable).await?;
                 Ok((got.header, got.found.map(|found| (found.value, found.metadata))))
             }
             Connection::Pinned { channel, patience } => {
@@ -205,7 +205,7 @@ impl Connection {
         let key = Bytes::copy_from_slice(key.as_bytes());
         match self {
             Connection::Client(client) => {
-                let deleted = client.delete(key, condition).await?;
+                let deleted = client.delete_if(key, condition).await?;
                 Ok(WriteResponse {
                     header: deleted.header,
                     succeeded: deleted.succeeded,

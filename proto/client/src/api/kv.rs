@@ -80,6 +80,17 @@ impl Client {
         &self,
         key: impl Into<Bytes>,
         value: impl Into<Bytes>,
+    ) -> Result<PutResult, ClientError> {
+        self.put_with_lease(key, value, Condition::None, 0).await
+    }
+
+    /// Writes one key if `condition` holds; see [`PutResult::succeeded`].
+    ///
+    /// Errors: as [`Client::put`].
+    pub async fn put_if(
+        &self,
+        key: impl Into<Bytes>,
+        value: impl Into<Bytes>,
         condition: Condition,
     ) -> Result<PutResult, ClientError> {
         self.put_with_lease(key, value, condition, 0).await
@@ -113,7 +124,14 @@ impl Client {
     /// error.
     ///
     /// Errors: as [`Client::put`].
-    pub async fn delete(
+    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<DeleteResult, ClientError> {
+        self.delete_if(key, Condition::None).await
+    }
+
+    /// Deletes one key if `condition` holds; see [`DeleteResult::succeeded`].
+    ///
+    /// Errors: as [`Client::put`].
+    pub async fn delete_if(
         &self,
         key: impl Into<Bytes>,
         condition: Condition,
@@ -131,9 +149,15 @@ impl Client {
         })
     }
 
-    /// Reads one key. Linearizable reads go to the leader, stale ones to the configured endpoints,
-    /// round-robin.
-    pub async fn get(
+    /// Returns the value of one key; `None` if it does not exist. The read is linearizable.
+    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClientError> {
+        let read = self.get_versioned(key, Consistency::Linearizable).await?;
+        Ok(read.found.map(|found| found.value))
+    }
+
+    /// Reads one key with its revisions. Linearizable reads go to the leader, stale ones to the configured
+    /// endpoints, round-robin.
+    pub async fn get_versioned(
         &self,
         key: impl Into<Bytes>,
         consistency: Consistency,

@@ -81,7 +81,9 @@ impl Session {
         while let Some(kv) = self.read(&key).await?.kvs.pop() {
             // A delayed attempt must not release a later lock of this session.
             let unchanged = Condition::ModRevision(kv.mod_revision.cast_unsigned());
-            let delete = self.retrier.run(|client| client.delete(key.clone(), unchanged));
+            let delete = self
+                .retrier
+                .run(|client| client.delete_if(key.clone(), unchanged));
             if delete.await?.succeeded {
                 break;
             }

@@ -1,7 +1,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use futures::Stream;
+use bytes::Bytes;
+use futures::{Stream, TryStreamExt};
 use nezha_api::MESSAGE_BYTES_MAX;
 use nezha_api::errors::{ApiError, Reason, describe_status, is_transport_error};
 use nezha_api::v1::kv_service_client::KvServiceClient;
@@ -47,6 +48,16 @@ struct ScanStream {
 const FAILURES_MAX: u32 = 5;
 
 impl Client {
+    /// Returns all keys with this prefix and their values, in key order and from one revision. Use
+    /// [`Client::scan`] if they may not fit into memory.
+    pub async fn scan_prefix(&self, prefix: impl Into<Bytes>) -> Result<Vec<Row>, ClientError> {
+        let request = ScanRequest {
+            prefix: prefix.into(),
+            ..ScanRequest::default()
+        };
+        self.scan(request).into_stream().try_collect().await
+    }
+
     /// Creates a scan. [`Scan::next`] sends the request.
     pub fn scan(&self, request: ScanRequest) -> Scan {
         Scan {

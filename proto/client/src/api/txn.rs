@@ -1,20 +1,99 @@
-use nezha_api::etcd::request_op::Request as Operation;
-use nezha_api::etcd::{
-    DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse, TxnRequest, TxnResponse,
-};
-use nezha_api::v1::TxnServiceMethods;
+//! Transactions and ranges of the etcd API, and optimistic transactions as closures on top of them.
 
-use crate::call::CallKind;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use nezha_api::errors::Reason;
+use nezha_api::etcd::request_op::Request;
+use nezha_api::etcd::response_op::Response;
+use nezha_api::etcd::{
+    Compare, DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+    TxnResponse,
+};
+use nezha_api::v1::{Consistency, TxnServiceMethods};
+use tokio::time::Instant;
+
+use crate::call::{CallKind, full_jitter};
 use crate::{Client, ClientError};
 
+/// The pause after a conflict doubles at most this often. With longer pauses, newer transactions would
+/// always win.
+const DOUBLINGS_MAX: u32 = 4;
+
+/// One attempt of [`Client::transaction`]. It keeps its writes in memory until the commit.
+pub struct Transaction {
+    client: Client,
+    /// Revision of all reads; 0 before the first one.
+    revision: u64,
+    /// `mod_revision` of each key that was read; 0 if it did not exist.
+    reads: BTreeMap<Bytes, u64>,
+    /// `None` deletes the key.
+    writes: BTreeMap<Bytes, Option<Bytes>>,
+    has_conflict: bool,
+}
+
 impl Client {
-    /// Runs a transaction atomically. Returns when its writes are durable on a majority.
+    /// Runs `body`, and commits its writes atomically if it returns `Ok`. Transactions are serializable.
+    ///
+    /// ```no_run
+    /// # async fn rename(client: nezha_client::Client) -> Result<(), nezha_client::ClientError> {
+    /// client
+    ///     .transaction(async |txn| {
+    ///         if let Some(value) = txn.get("old").await? {
+    ///             txn.put("new", value);
+    ///             txn.delete("old");
+    ///         }
+    ///         Ok::<_, nezha_client::ClientError>(())
+    ///     })
+    ///     .await
+    /// # }
+    /// ```
+    ///
+    /// A clone of `body` runs again only if a key that it has read has changed or appeared, so it should have
+    /// no other effects. Each get is one round trip. A transaction may read 128 keys and write as many
+    /// (`--max-txn-ops` of kvd).
+    ///
+    /// Errors: that of `body`; [`ClientError::Conflict`] if the conflicts last until
+    /// [`ClientOptions::timeout`](crate::ClientOptions::timeout); [`ClientError::OutcomeUnknown`] if the
+    /// commit may or may not take effect.
+    pub async fn transaction<T, E: From<ClientError>>(
+        &self,
+        // With `AsyncFnMut`, the compiler cannot prove that the future is `Send` if the closure borrows.
+        body: impl AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
+    ) -> Result<T, E> {
+        let options = &self.inner.options;
+        let (deadline, mut conflicts) = (options.end_of(options.timeout), 0);
+        loop {
+            let (started, mut txn) = (Instant::now(), Transaction::new(self.clone()));
+            let result = body.clone()(&mut txn).await;
+            if !txn.has_conflict {
+                let value = result?;
+                if txn.commit().await? {
+                    return Ok(value);
+                }
+            }
+            // The competing transactions probably take about as long as this one.
+            let pause = full_jitter(
+                started.elapsed(),
+                options.backoff_max,
+                conflicts.min(DOUBLINGS_MAX),
+            );
+            if Instant::now() + pause >= deadline {
+                return Err(ClientError::Conflict.into());
+            }
+            tokio::time::sleep(pause).await;
+            conflicts += 1;
+        }
+    }
+
+    /// Runs a transaction of the etcd API atomically. Returns when its writes are durable on a majority.
+    /// [`Client::transaction`] builds and repeats such requests.
     ///
     /// Errors: as [`Client::put`].
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, ClientError> {
         let mut operations = request.success.iter().chain(&request.failure);
         let only_reads =
-            operations.all(|operation| matches!(operation.request, Some(Operation::RequestRange(_))));
+            operations.all(|operation| matches!(operation.request, Some(Request::RequestRange(_))));
         let kind = if only_reads {
             CallKind::Read
         } else {
@@ -43,5 +122,106 @@ impl Client {
     ) -> Result<DeleteRangeResponse, ClientError> {
         self.call_unary(CallKind::Write, TxnServiceMethods::DELETE_RANGE, request)
             .await
+    }
+}
+
+impl Transaction {
+    fn new(client: Client) -> Self {
+        Self {
+            client,
+            revision: 0,
+            reads: BTreeMap::new(),
+            writes: BTreeMap::new(),
+            has_conflict: false,
+        }
+    }
+
+    /// Returns the value of a key; `None` if it does not exist. All gets see one revision, and the earlier
+    /// writes of this transaction.
+    ///
+    /// Errors: as [`Client::get`]; [`ClientError::Conflict`], after which the transaction is repeated.
+    pub async fn get(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClientError> {
+        let key = key.into();
+        if let Some(value) = self.writes.get(&key) {
+            return Ok(value.clone());
+        }
+        let (revision, found) = loop {
+            let read = self
+                .client
+                .get_at(key.clone(), self.revision, Consistency::Linearizable);
+            match read.await {
+                // The key may have been deleted after the revision in the header.
+                Ok(read) if self.revision == 0 && read.found.is_none() => {
+                    self.revision = read.header.revision.max(1);
+                }
+                Ok(read) => {
+                    let found = read.found.map(|found| (found.metadata.mod_revision, found.value));
+                    break (read.header.revision, found);
+                }
+                Err(error) if error.reason() == Some(Reason::RevisionCompacted) => {
+                    break self.get_at_current_revision(&key).await?;
+                }
+                Err(error) => return Err(error),
+            }
+        };
+        let (mod_revision, value) = found.unzip();
+        self.revision = revision;
+        self.reads.insert(key, mod_revision.unwrap_or(0));
+        Ok(value)
+    }
+
+    /// Writes a key without a lease at the commit.
+    pub fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
+        self.writes.insert(key.into(), Some(value.into()));
+    }
+
+    /// Deletes a key at the commit.
+    pub fn delete(&mut self, key: impl Into<Bytes>) {
+        self.writes.insert(key.into(), None);
+    }
+
+    /// Returns the current revision, and the `mod_revision` and the value of `key`, provided that all earlier
+    /// reads have the same result at this revision.
+    async fn get_at_current_revision(
+        &mut self,
+        key: &Bytes,
+    ) -> Result<(u64, Option<(u64, Bytes)>), ClientError> {
+        let request = Some(Request::RequestRange(RangeRequest {
+            key: key.clone(),
+            ..RangeRequest::default()
+        }));
+        let mut response = self.run_if_reads_unchanged(vec![RequestOp { request }]).await?;
+        let Some(Response::ResponseRange(mut range)) = response.responses.pop().and_then(|op| op.response)
+        else {
+            self.has_conflict = true;
+            return Err(ClientError::Conflict);
+        };
+        let found = range
+            .kvs
+            .pop()
+            .map(|kv| (kv.mod_revision.cast_unsigned(), kv.value));
+        Ok((
+            response.header.unwrap_or_default().revision.cast_unsigned(),
+            found,
+        ))
+    }
+
+    /// Returns false after a conflict.
+    async fn commit(&self) -> Result<bool, ClientError> {
+        if self.writes.is_empty() {
+            return Ok(true);
+        }
+        let writes = Vec::from_iter(self.writes.iter().map(|(key, value)| match value {
+            Some(value) => RequestOp::put(key.clone(), value.clone()),
+            None => RequestOp::delete_range(key.clone(), Bytes::new()),
+        }));
+        Ok(self.run_if_reads_unchanged(writes).await?.succeeded)
+    }
+
+    /// Runs `operations` if no key that was read has changed.
+    async fn run_if_reads_unchanged(&self, operations: Vec<RequestOp>) -> Result<TxnResponse, ClientError> {
+        let unchanged = |(key, revision): (&Bytes, &u64)| Compare::mod_revision_is(key.clone(), *revision);
+        let request = TxnRequest::when(Vec::from_iter(self.reads.iter().map(unchanged)), operations);
+        self.client.txn(request).await
     }
 }

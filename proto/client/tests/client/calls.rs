@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use nezha_api::errors::{self, LeaderHint, Reason};
 use nezha_api::v1::{Consistency, GetResponse};
-use nezha_client::{Client, ClientError, ClientOptions, Condition, FailureKind, PutResult};
+use nezha_client::{Client, ClientError, ClientOptions, FailureKind, PutResult};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
@@ -39,7 +39,7 @@ fn client(endpoints: &[&str]) -> Client {
 
 /// Writes a key with a new client.
 async fn put_at(endpoints: &[&str]) -> Result<PutResult, ClientError> {
-    client(endpoints).put("k", "v", Condition::None).await
+    client(endpoints).put("k", "v").await
 }
 
 fn not_leader(endpoint: &str) -> Status {
@@ -70,7 +70,7 @@ async fn leader_hint_is_followed_and_remembered() {
     let follower = Server::with_put(respond(move |_, _| Err(not_leader(&hint)))).await;
     let client = client(&[&follower.endpoint]);
     for _ in 0..3 {
-        let put = client.put("k", "v", Condition::None).await.unwrap();
+        let put = client.put("k", "v").await.unwrap();
         assert!(put.succeeded);
     }
     assert_eq!((follower.puts(), leader.puts()), (1, 3));
@@ -83,7 +83,7 @@ async fn next_request_goes_to_the_leader_in_the_header() {
     let follower = Server::with_put(respond(move |_, _| Ok(written(&named)))).await;
     let client = client(&[&follower.endpoint]);
     for _ in 0..3 {
-        client.put("k", "v", Condition::None).await.unwrap();
+        client.put("k", "v").await.unwrap();
     }
     assert_eq!((follower.puts(), leader.puts()), (1, 2));
 }
@@ -140,7 +140,7 @@ async fn write_with_unknown_outcome_is_not_retried() {
 
 /// Writes to a server that hangs. The paused clock advances only after the request has arrived.
 async fn put_until_timeout(client: &Client, server: &Server, value_bytes: usize) -> ClientError {
-    let put = client.put("k", vec![7; value_bytes], Condition::None);
+    let put = client.put("k", vec![7; value_bytes]);
     let arrival = wait_for(server, |counts| counts.puts.load(Ordering::SeqCst) > 0);
     tokio::join!(put, arrival).0.unwrap_err()
 }
@@ -168,7 +168,7 @@ async fn a_large_value_extends_the_timeout_and_not_the_deadline() {
     let client = Client::connect([&server.endpoint], options).unwrap();
     put_until_timeout(&client, &server, 2 << 20).await;
     assert_eq!(start.elapsed(), Duration::from_millis(700));
-    let late = client.put("k", "v", Condition::None).await.unwrap_err();
+    let late = client.put("k", "v").await.unwrap_err();
     assert!(
         matches!(&late, ClientError::Unavailable { failures } if failures.is_empty()),
         "{late:?}"
@@ -179,10 +179,7 @@ async fn a_large_value_extends_the_timeout_and_not_the_deadline() {
 #[tokio::test(start_paused = true)]
 async fn a_large_value_has_no_more_time_to_connect() {
     let (client, start) = (client(&[&closed_endpoint().await]), Instant::now());
-    let error = client
-        .put("k", vec![0; 2 << 20], Condition::None)
-        .await
-        .unwrap_err();
+    let error = client.put("k", vec![0; 2 << 20]).await.unwrap_err();
     assert!(matches!(error, ClientError::Unavailable { .. }), "{error}");
     assert!(start.elapsed() <= options().timeout * 2, "{:?}", start.elapsed());
 }
@@ -200,7 +197,7 @@ async fn write_is_not_retried_shortly_before_the_deadline() {
     let client = Client::connect([&server.endpoint], options).unwrap();
     // On an overloaded machine, a call may end before it has sent anything.
     for _ in (0..100).take_while(|_| server.puts() < 2) {
-        client.put("k", "v", Condition::None).await.unwrap_err();
+        client.put("k", "v").await.unwrap_err();
     }
     let timeouts = server.counts.put_timeouts.lock();
     let shortest = timeouts.iter().min().unwrap();
@@ -243,7 +240,7 @@ async fn connection_lost_after_sending_is_outcome_unknown() {
         }
     });
     let error = client(&[&endpoint])
-        .put("k", vec![1; VALUE_BYTES], Condition::None)
+        .put("k", vec![1; VALUE_BYTES])
         .await
         .unwrap_err();
     assert!(matches!(error, ClientError::OutcomeUnknown { .. }), "{error:?}");
@@ -276,7 +273,7 @@ async fn refused_connection_is_retried_at_another_endpoint() {
 async fn retries_until_a_server_starts() {
     let endpoint = closed_endpoint().await;
     let client = client(&[&endpoint]);
-    let writing = tokio::spawn(async move { client.put("k", "v", Condition::None).await });
+    let writing = tokio::spawn(async move { client.put("k", "v").await });
     tokio::time::sleep(Duration::from_millis(50)).await;
     let listener = TcpListener::bind(&endpoint).await.unwrap();
     let script = Script {
@@ -297,7 +294,7 @@ async fn reconnects_after_a_server_restart() {
     let first = Server::start_on(listen_apart().await, script());
     let endpoint = first.endpoint.clone();
     let client = client(&[&endpoint]);
-    client.put("k", "1", Condition::None).await.unwrap();
+    client.put("k", "1").await.unwrap();
     drop(first);
     // The port is free after the old listener is closed.
     let listener = loop {
@@ -307,12 +304,12 @@ async fn reconnects_after_a_server_restart() {
         }
     };
     let second = Server::start_on(listener, script());
-    let read = client.get("k", Consistency::Linearizable).await;
+    let read = client.get_versioned("k", Consistency::Linearizable).await;
     assert!(
         matches!(read, Err(ClientError::Refused { .. })),
         "the second server must respond: {read:?}"
     );
-    client.put("k", "2", Condition::None).await.unwrap();
+    client.put("k", "2").await.unwrap();
     assert_eq!(second.puts(), 1);
 }
 
@@ -329,8 +326,11 @@ async fn read_timeout_is_retried_at_another_endpoint() {
     let healthy = Server::with_get(get).await;
     let client = client(&[&healthy.endpoint]);
     // The first response names the hanging server as the leader, so the second read goes there first.
-    client.get("k", Consistency::Linearizable).await.unwrap();
-    let (get, ()) = tokio::join!(client.get("k", Consistency::Linearizable), async {
+    client
+        .get_versioned("k", Consistency::Linearizable)
+        .await
+        .unwrap();
+    let (get, ()) = tokio::join!(client.get_versioned("k", Consistency::Linearizable), async {
         wait_for(&hanging, |counts| counts.gets.load(Ordering::SeqCst) > 0).await;
         advance_clock(options().attempt_timeout).await;
     });
@@ -351,7 +351,7 @@ async fn stale_reads_use_the_configured_endpoints() {
     let given = Server::with_get(get).await;
     let client = client(&[&given.endpoint]);
     for _ in 0..2 {
-        let get = client.get("k", Consistency::Stale).await.unwrap();
+        let get = client.get_versioned("k", Consistency::Stale).await.unwrap();
         assert_eq!(get.found.unwrap().value, "old");
     }
     assert_eq!((leader.gets(), given.gets()), (0, 2));
@@ -363,7 +363,7 @@ async fn stale_reads_avoid_a_member_that_is_not_ready() {
     let ready = Server::with_get(respond(|_, _| Ok(value("v")))).await;
     let client = client(&[&not_ready.endpoint, &ready.endpoint]);
     for _ in 0..100 {
-        client.get("k", Consistency::Stale).await.unwrap();
+        client.get_versioned("k", Consistency::Stale).await.unwrap();
     }
     assert!((1..20).contains(&not_ready.gets()), "{}", not_ready.gets());
 }
@@ -376,7 +376,7 @@ async fn error_has_the_cause_for_each_endpoint() {
     // On an overloaded machine, the call may time out before or while it connects.
     let error = loop {
         let client = Client::connect(&closed, options.clone()).unwrap();
-        let error = client.put("k", "v", Condition::None).await.unwrap_err();
+        let error = client.put("k", "v").await.unwrap_err();
         if error.to_string().matches("refused").count() == 2 || options.timeout.as_secs() > 30 {
             break error;
         }
@@ -435,8 +435,11 @@ async fn values_above_the_default_grpc_limit() {
     };
     let server = Server::start(script).await;
     let client = client(&[&server.endpoint]);
-    client.put("k", big.clone(), Condition::None).await.unwrap();
-    let get = client.get("k", Consistency::Linearizable).await.unwrap();
+    client.put("k", big.clone()).await.unwrap();
+    let get = client
+        .get_versioned("k", Consistency::Linearizable)
+        .await
+        .unwrap();
     assert!(get.found.unwrap().value == big);
 }
 

@@ -11,7 +11,7 @@ use nezha_api::v1::{
     Consistency, GetResponse, OperationError, PipelineRequest, PipelineResponse, PutResponse, ResponseHeader,
     pipeline_response,
 };
-use nezha_client::{Client, ClientError, ClientOptions, Condition};
+use nezha_client::{Client, ClientError, ClientOptions};
 use parking_lot::Mutex;
 use tonic::Status;
 
@@ -101,7 +101,10 @@ async fn callers_get_their_own_responses_in_any_order() {
         let client = client.clone();
         tokio::spawn(async move {
             let key = format!("key {n}");
-            let get = client.get(key.clone(), Consistency::Linearizable).await.unwrap();
+            let get = client
+                .get_versioned(key.clone(), Consistency::Linearizable)
+                .await
+                .unwrap();
             assert_eq!(get.found.unwrap().value, key);
             get.header
         })
@@ -135,7 +138,7 @@ async fn response_without_a_header_has_the_last_one() {
     let client = client(&[&server.endpoint]);
     let mut headers: Vec<ResponseHeader> = Vec::new();
     for _ in 0..2 {
-        headers.push(client.put("k", "v", Condition::None).await.unwrap().header);
+        headers.push(client.put("k", "v").await.unwrap().header);
     }
     assert_eq!((headers[0].term, headers[1].term), (2, 2));
     assert!(headers.iter().all(|header| header.revision >= 100));
@@ -163,14 +166,14 @@ async fn large_values_use_unary_calls() {
     };
     let server = Server::start(script).await;
     let client = client(&[&server.endpoint]);
-    client.put("k", vec![0; 1 << 20], Condition::None).await.unwrap();
+    client.put("k", vec![0; 1 << 20]).await.unwrap();
     assert_eq!(server.puts(), 0, "1 MiB goes through the pipeline");
-    client
-        .put("k", vec![0; (1 << 20) + 1], Condition::None)
+    client.put("k", vec![0; (1 << 20) + 1]).await.unwrap();
+    assert_eq!(server.puts(), 1);
+    let get = client
+        .get_versioned("k", Consistency::Linearizable)
         .await
         .unwrap();
-    assert_eq!(server.puts(), 1);
-    let get = client.get("k", Consistency::Linearizable).await.unwrap();
     assert_eq!(get.found.unwrap().value.len(), 2 << 20);
     assert_eq!(server.gets(), 1);
 }
@@ -180,7 +183,7 @@ async fn server_without_pipelines_gets_unary_calls() {
     let server = Server::with_put(respond(|_, _| Ok(written("")))).await;
     let client = client(&[&server.endpoint]);
     for _ in 0..3 {
-        client.put("k", "v", Condition::None).await.unwrap();
+        client.put("k", "v").await.unwrap();
     }
     assert_eq!(server.puts(), 3);
 }
@@ -197,7 +200,7 @@ async fn failed_operation_follows_the_leader_hint_and_keeps_the_stream() {
     .await;
     let client = client(&[&follower.endpoint]);
     for _ in 0..3 {
-        client.put("k", "v", Condition::None).await.unwrap();
+        client.put("k", "v").await.unwrap();
     }
     assert_eq!((follower.pipelines(), leader.pipelines()), (1, 1));
 }
@@ -212,10 +215,7 @@ async fn write_on_a_closed_stream_is_outcome_unknown() {
     ] {
         let ends = status.clone();
         let server = Server::start(piped(move |_, _| Step::End(ends.clone()))).await;
-        let error = client(&[&server.endpoint])
-            .put("k", "v", Condition::None)
-            .await
-            .unwrap_err();
+        let error = client(&[&server.endpoint]).put("k", "v").await.unwrap_err();
         assert!(
             matches!(error, ClientError::OutcomeUnknown { .. }),
             "{status}: {error}"
@@ -232,7 +232,7 @@ async fn read_on_a_closed_stream_is_retried_on_a_new_one() {
     }))
     .await;
     let get = client(&[&server.endpoint])
-        .get("k", Consistency::Linearizable)
+        .get_versioned("k", Consistency::Linearizable)
         .await
         .unwrap();
     assert_eq!(get.found.unwrap().value, "v");
@@ -261,11 +261,14 @@ async fn late_response_reaches_no_other_caller() {
     .await;
     let client = client(&[&server.endpoint]);
     tokio::select! {
-        get = client.get("first", Consistency::Linearizable) => panic!("unexpected {get:?}"),
+        get = client.get_versioned("first", Consistency::Linearizable) => panic!("unexpected {get:?}"),
         _ = arrived.recv() => {}
     }
     for key in ["second", "third"] {
-        let get = client.get(key, Consistency::Linearizable).await.unwrap();
+        let get = client
+            .get_versioned(key, Consistency::Linearizable)
+            .await
+            .unwrap();
         assert_eq!(get.found.unwrap().value, key);
     }
     assert_eq!(server.pipelines(), 1);
@@ -280,10 +283,7 @@ async fn stopping_server_gets_no_new_requests() {
         }])
     }))
     .await;
-    client(&[&server.endpoint])
-        .put("k", "v", Condition::None)
-        .await
-        .unwrap();
+    client(&[&server.endpoint]).put("k", "v").await.unwrap();
     assert_eq!(
         server.pipelines(),
         2,

@@ -181,10 +181,10 @@ async fn linearizable_reads_continue_at_the_leader_that_a_corrupt_follower_names
     let (keys, error) = collect(&client(&follower), ScanRequest::default()).await;
     assert!(keys == ["a"] && error.is_none(), "{error:?}");
     client(&follower)
-        .get("a", Consistency::Linearizable)
+        .get_versioned("a", Consistency::Linearizable)
         .await
         .unwrap();
-    let stale = client(&follower).get("a", Consistency::Stale).await;
+    let stale = client(&follower).get_versioned("a", Consistency::Stale).await;
     assert_eq!(stale.unwrap_err().reason(), Some(Reason::DataCorrupt));
 }
 

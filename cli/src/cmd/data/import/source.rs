@@ -70,6 +70,8 @@ impl<'a> EtcdSource<'a> {
             credentials: args.source_user.as_deref().map(log_in).transpose()?,
             // A million leases, or the start of a snapshot, can take seconds.
             attempt_timeout: context.timeout,
+            // The next endpoint may respond.
+            on_unreachable: |_| {},
             ..context.options.clone()
         };
         let mut failure = None;

@@ -1,5 +1,3 @@
-use std::io::{IsTerminal, stdin};
-
 use clap::Args;
 use indicatif::ProgressBar;
 use nezha_api::errors::Reason;
@@ -16,7 +14,7 @@ use super::plan::{LeaseCache, Plan, Step};
 use crate::cmd::data::del::{delete_request, select};
 use crate::context::Context;
 use crate::error::{CliError, Exit};
-use crate::output::{progress_bar, show};
+use crate::output::{confirm, progress_bar, show};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -105,7 +103,7 @@ async fn revert(context: &Context, args: RevertArgs) -> Result<(), CliError> {
             BATCH_BYTES_MAX
         };
         if !args.yes {
-            confirm()?;
+            confirm("continue?", "add --yes", "revert canceled")?;
         }
         execute(context, plan, keys_max, bytes_max, &mut outcome).await?;
     }
@@ -139,22 +137,6 @@ async fn probe_txn_keys(context: &Context, prefix: &[u8], keys: usize) -> Result
             }
             result => return result.map(|_| keys),
         }
-    }
-}
-
-fn confirm() -> Result<(), CliError> {
-    if !stdin().is_terminal() {
-        let text = "cannot ask for confirmation: stdin is not a terminal; add --yes";
-        return Err(CliError::Usage(text.into()));
-    }
-    errln!("continue? [y/N]");
-    let mut answer = String::new();
-    stdin()
-        .read_line(&mut answer)
-        .map_err(CliError::io("read the answer"))?;
-    match answer.trim().to_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(CliError::ConditionNotMet("revert canceled".into())),
     }
 }
 

@@ -1,0 +1,94 @@
+//! Parses the command line. Groups the commands in `--help`, and translates the commands of etcdctl.
+
+use clap::error::{ContextKind, ErrorKind};
+use clap::{ArgMatches, Command, CommandFactory};
+
+use crate::cmd::Cli;
+
+/// The first command of each group, and its heading.
+const GROUPS: [(&str, &str); 8] = [
+    ("put", "Read and write keys"),
+    ("watch", "Coordinate programs"),
+    ("history", "Undo mistakes"),
+    ("backup", "Back up and load data"),
+    ("status", "Observe the cluster"),
+    ("member", "Change the cluster"),
+    ("user", "Control access"),
+    ("check", "Maintain the storage"),
+];
+
+/// Words of a command line of etcdctl that kvctl rejects, and the next step. The first match counts.
+const ETCDCTL: [(&str, &str); 19] = [
+    ("get --prefix", "use `kvctl scan PREFIX`"),
+    ("get --from-key", "use `kvctl scan --from KEY`"),
+    ("get --keys-only", "use `kvctl scan PREFIX --keys-only`"),
+    ("get --limit", "use `kvctl scan PREFIX --limit N`"),
+    ("get --print-value-only", "`kvctl get KEY` prints only the value"),
+    ("del --from-key", "use `kvctl del KEY --range ''`"),
+    ("watch --prefix", "`kvctl watch PREFIX` watches a prefix"),
+    ("watch --prev-kv", "use `kvctl watch PREFIX --prev-value`"),
+    ("endpoint health", "use `kvctl health`"),
+    ("endpoint hashkv", "use `kvctl check replicas`"),
+    ("endpoint", "use `kvctl status`"),
+    (
+        "snapshot restore",
+        "use `kvd --restore-from BACKUP`, or `kvctl import` for a snapshot of etcd",
+    ),
+    ("snapshot status", "use `kvctl backup verify FILE`"),
+    (
+        "snapshot",
+        "use `kvctl backup save FILE`; `etcdctl snapshot save` writes a file for etcd",
+    ),
+    ("compaction", "use `kvctl compact REVISION`"),
+    ("defrag", "use `kvctl gc run`"),
+    ("move-leader", "use `kvctl leader transfer`"),
+    (
+        "alarm",
+        "`kvctl status` shows all problems, and `etcdctl alarm disarm` works with Nezha",
+    ),
+    ("check perf", "use `kvctl bench`"),
+];
+
+/// Parses the arguments of this process. Exits after `--help` and after an error.
+pub fn parse() -> ArgMatches {
+    let command = nezha_support::manual::join_help_lines(group(Cli::command()));
+    command.try_get_matches().unwrap_or_else(|error| {
+        let Some((words, advice)) = find_etcdctl_words(&error) else {
+            error.exit()
+        };
+        let text = format!("`{words}` belongs to etcdctl: {advice}\n");
+        clap::Error::raw(ErrorKind::InvalidSubcommand, text).exit()
+    })
+}
+
+/// Replaces clap's list of commands, which has only one heading.
+fn group(command: Command) -> Command {
+    let mut list = String::new();
+    for each in command.get_subcommands() {
+        let (name, about) = (each.get_name(), each.get_about().cloned().unwrap_or_default());
+        if let Some((_, heading)) = GROUPS.iter().find(|(first, _)| *first == name) {
+            let style = command.get_styles().get_header();
+            list += &format!("\n{style}{heading}:{style:#}\n");
+        }
+        list += &format!("  {name:<10} {about}\n");
+    }
+    command
+        .mut_subcommands(|each| each.hide(true))
+        .override_usage("kvctl [OPTIONS] <COMMAND>")
+        .before_help(list.trim().to_owned())
+        .help_template("{about-with-newline}\n{usage-heading} {usage}\n\n{before-help}{all-args}{after-help}")
+}
+
+/// Returns the row of [`ETCDCTL`] whose words are all arguments, and include the rejected one.
+fn find_etcdctl_words(error: &clap::Error) -> Option<(&'static str, &'static str)> {
+    let rejected = match error.kind() {
+        ErrorKind::InvalidSubcommand => error.get(ContextKind::InvalidSubcommand)?,
+        ErrorKind::UnknownArgument => error.get(ContextKind::InvalidArg)?,
+        _ => return None,
+    };
+    let rejected = rejected.to_string();
+    let is_used = |word: &str| word == rejected || std::env::args_os().any(|arg| arg == word);
+    ETCDCTL
+        .into_iter()
+        .find(|(words, _)| words.split(' ').any(|word| word == rejected) && words.split(' ').all(is_used))
+}

@@ -1,0 +1,62 @@
+//! Many puts or gets in one call.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+use futures::future::{join_all, try_join_all};
+
+use crate::{Client, ClientError};
+
+/// Maximum number of concurrent requests of one call.
+const BATCH_KEYS_MAX: usize = 256;
+/// A batch of puts ends with the value that reaches this size, in bytes.
+const BATCH_BYTES_MAX: usize = 4 << 20;
+
+impl Client {
+    /// Writes many keys in concurrent batches. The last value of a key wins. The call is not atomic, unlike
+    /// [`Client::transaction`].
+    ///
+    /// Errors: [`ClientError::Incomplete`] after the first batch in which a put has failed.
+    pub async fn put_many(
+        &self,
+        pairs: impl IntoIterator<Item = (impl Into<Bytes>, impl Into<Bytes>)>,
+    ) -> Result<(), ClientError> {
+        let (mut pairs, mut written) = (pairs.into_iter().fuse(), 0);
+        loop {
+            // Concurrent puts of one key could take effect in any order.
+            let (mut batch, mut count, mut bytes) = (HashMap::<Bytes, Bytes>::new(), 0, 0);
+            while batch.len() < BATCH_KEYS_MAX
+                && bytes < BATCH_BYTES_MAX
+                && let Some((key, value)) = pairs.next()
+            {
+                let value = value.into();
+                (count, bytes) = (count + 1, bytes + value.len());
+                batch.insert(key.into(), value);
+            }
+            if batch.is_empty() {
+                return Ok(());
+            }
+            let puts = join_all(batch.into_iter().map(|(key, value)| self.put(key, value)));
+            if let Some(cause) = puts.await.into_iter().find_map(Result::err) {
+                let cause = Box::new(cause);
+                return Err(ClientError::Incomplete { written, cause });
+            }
+            written += count;
+        }
+    }
+
+    /// Returns the values of many keys, in the order of `keys`. Each read is linearizable, but they may see
+    /// different revisions, unlike those of [`Client::transaction`].
+    pub async fn get_many(
+        &self,
+        keys: impl IntoIterator<Item = impl Into<Bytes>>,
+    ) -> Result<Vec<Option<Bytes>>, ClientError> {
+        let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
+        let mut values = Vec::with_capacity(keys.len());
+        for batch in keys.chunks(BATCH_KEYS_MAX) {
+            let gets = try_join_all(batch.iter().map(|key| self.get(key.clone())));
+            values.extend(gets.await?);
+        }
+        Ok(values)
+    }
+}
