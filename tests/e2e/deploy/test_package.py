@@ -163,6 +163,9 @@ def test_backup_and_restore():
     follow(BACKUP)
     shell("n1", "kvd check-backup /var/backups/nezha")
     everywhere(WIPE)
+    # Regression: the restore failed on a member that was replaced as in recovery.md.
+    replacement = re.search(r"(?m)^sed -Ei .*\necho 'join[^;]*", (ROOT / "docs/operating/recovery.md").read_text())
+    shell("n3", replacement[0])
     follow(RESTORE)
     expect_data()
     # From now on, lost data would stay lost.
