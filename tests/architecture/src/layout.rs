@@ -16,7 +16,7 @@ const ROOT_FILES: [&str; 5] = ["Cargo.toml", "lib.rs", "main.rs", "mod.rs", "__i
 const DATA_FOLDERS: [&str; 3] = ["testdata/", "results/", "plots/"];
 /// Maximum number of lines of a document that is not generated.
 const DOCUMENT_LINES_MAX: usize = 300;
-const README_LINES_MAX: usize = 119;
+const README_LINES_MAX: usize = 100;
 
 fn violations(tree: &Tree) -> Vec<String> {
     let settings: toml::Table = toml::from_str(&tree["rustfmt.toml"]).expect("rustfmt.toml parses");
@@ -84,7 +84,7 @@ fn planted_violations_are_found() {
         ("rustfmt.toml", "max_width = 4"),
         ("values/lib.rs", ""),
         ("NOTES.md", ""),
-        ("README.md", &"\n".repeat(120)),
+        ("README.md", &"\n".repeat(101)),
         ("docs/README.md", &"\n".repeat(300)),
         ("docs/long.md", &"\n".repeat(301)),
         ("docs/options.md", &"<!-- Generated -->\n".repeat(301)),
@@ -96,7 +96,7 @@ fn planted_violations_are_found() {
     }
     let expected = [
         "NOTES.md does not belong to the top level",
-        "README.md has 120 lines, limit 119",
+        "README.md has 101 lines, limit 100",
         "docs/long.md has 301 lines, limit 300",
         "gc/lib.rs:2: more than 4 columns",
         "gc/lib_test.rs: unit tests are inline, or in tests.rs next to their module",

@@ -21,6 +21,7 @@ from e2e.support import PYTHON, expect
 # The files, or their sections, by what their commands need. Each one has its own shell.
 GROUPS = {
     "local": [
+        "README.md",
         "docs/using/quickstart.md#without-containers",
         "docs/using/history.md",
         "docs/using/kvctl.md",
