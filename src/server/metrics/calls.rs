@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use prometheus::{Histogram, IntCounter};
 use prost::Message;
@@ -14,6 +15,19 @@ use crate::metrics::{CALL_SECONDS, CALLS_HANDLED, CALLS_STARTED};
 /// Methods that wait for other clients, or for work on the whole store. Their durations would raise etcd's
 /// alert about slow requests.
 const UNTIMED: [&str; 6] = ["Lock", "Campaign", "Compact", "Defragment", "Hash", "HashKV"];
+
+/// Codes of the calls that a member could not serve, as in the alert NezhaFailingRequests.
+const SERVER_ERRORS: [Code; 6] = [
+    Code::Unknown,
+    Code::ResourceExhausted,
+    Code::Internal,
+    Code::Unavailable,
+    Code::DataLoss,
+    Code::DeadlineExceeded,
+];
+
+/// See [`failures`].
+static FAILURES: [AtomicU64; 2] = [const { AtomicU64::new(0) }; 2];
 
 /// All methods of the client API by path, so that clients cannot create metrics.
 static METHODS: LazyLock<HashMap<String, MethodMetrics>> = LazyLock::new(|| {
@@ -68,6 +82,12 @@ pub fn successes(path: &str) -> u64 {
     METHODS.get(path).map_or(0, |method| method.ok.get())
 }
 
+/// Returns the numbers of all calls that have ended with a server error, and with another error. Canceled
+/// calls do not count.
+pub fn failures() -> [u64; 2] {
+    FAILURES.each_ref().map(|count| count.load(Ordering::Relaxed))
+}
+
 /// Returns the durations of the calls of the method with this path.
 pub fn durations(path: &str) -> Option<Histogram> {
     METHODS.get(path).and_then(|method| method.seconds.clone())
@@ -109,6 +129,9 @@ impl CallMetrics {
         }
         if code == Code::Ok {
             return method.ok.inc();
+        }
+        if code != Code::Cancelled {
+            FAILURES[usize::from(!SERVER_ERRORS.contains(&code))].fetch_add(1, Ordering::Relaxed);
         }
         let code = match code {
             // The name in Go, which dashboards expect.

@@ -30,7 +30,9 @@ pub fn gather() -> Vec<MetricFamily> {
     ] {
         LazyLock::force(counter);
     }
-    LazyLock::force(&PROPOSALS_PENDING);
+    for gauge in [&PROPOSALS_PENDING, &WATCHES, &LEASES] {
+        LazyLock::force(gauge);
+    }
     LazyLock::force(&LOG_SYNC_SECONDS);
     LazyLock::force(&APPLY_SECONDS);
     prometheus::gather()
@@ -134,6 +136,10 @@ metric! {
 metric! {
     /// Watches on all streams.
     WATCHES: IntGauge = register_int_gauge!("nezha_watches", "Number of watches.")
+}
+metric! {
+    /// Leases of the cluster. Only the leader counts them.
+    LEASES: IntGauge = register_int_gauge!("nezha_leases", "Number of leases. 0 on followers.")
 }
 metric! {
     /// Events, counted for each watch that receives them.

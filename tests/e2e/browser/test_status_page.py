@@ -74,6 +74,16 @@ def check_contents(cluster, page):
     for chart in (1, 2, 3):
         value = f"figure:nth-child({chart}) .line0 b"
         wait_for(f"writes in chart {chart}", lambda: put(cluster, "x", "") and re.search("[1-9]", page.text(value)))
+    page.wait("#backups", r"Undo\s+reaches back \d+ s, to revision 1")
+    cluster.request(0, "/v3/lease/grant", {"TTL": 3600})
+    page.wait("figure:nth-child(5)", f"0 watches.*{int(cluster.leader() == 0)} leases")
+
+    def shows_client_errors():
+        with contextlib.suppress(Failed):
+            put(cluster, "")
+        return re.search(r"\b0 server errors.*[1-9]\d* client errors", page.text("figure:nth-child(4)"), re.DOTALL)
+
+    wait_for("refused puts in their chart", shows_client_errors)
     page.check("healthy", "^Healthy.*3 of 3 voters")
     page.browser.screenshot(page.screenshots / "grey.png", DESKTOP, vision="achromatopsia")
     page.browser.screenshot(page.screenshots / "dark.png", DESKTOP, scheme="dark")

@@ -85,7 +85,11 @@ def check_healthy(cluster, prometheus):
     cluster.kvctl("bench", "ycsb", "--run", "--workload=a", "--threads=2", "--target=20", *settings)
     for endpoint in cluster.endpoints():
         run("promtool", "check", "metrics", input=read(f"http://{endpoint}/metrics"))
+    cluster.kvctl("lease", "grant", "3600")
+    wait("members that count the lease", lambda: len(prometheus.instances("nezha_leases == 1", cluster.endpoints())), 1)
     panels = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
+    panels = [panel for panel in panels if panel["type"] != "row"]
+    assert all(panel["description"] and panel["datasource"]["uid"] == "${datasource}" for panel in panels)
     queries = [target["expr"] for panel in panels for target in panel["targets"]]
     wait("queries of the dashboard without a result", lambda: [query for query in queries if not prometheus.query(query)], [])
     print(f"{len(queries)} queries of the dashboard return values", flush=True)

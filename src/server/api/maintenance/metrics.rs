@@ -292,6 +292,11 @@ fn gc_metrics(to: &mut NodeMetrics, status: &GcStatusResponse) {
         "Oldest revision that can be read.",
         history.oldest_revision,
     );
+    to.gauge(
+        "nezha_history_start_timestamp_seconds",
+        "Oldest time that can be read or reverted to; 0 without a history.",
+        history.start_ms / 1000,
+    );
     to.gauge("nezha_history_bytes", "Size of the history.", history.bytes);
     to.gauge(
         "nezha_history_limit_bytes",

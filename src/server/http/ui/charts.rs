@@ -10,7 +10,7 @@ use prometheus::core::Metric;
 
 use super::widgets::{duration, number};
 use crate::gate::methods::{DELETE, DELETE_RANGE, ETCD_PUT, GET, MethodRules, PUT, RANGE, SCAN, TXN};
-use crate::metrics::{LOG_SYNC_SECONDS, calls, seconds};
+use crate::metrics::{LEASES, LOG_SYNC_SECONDS, WATCHES, calls, seconds};
 use crate::platform::Mutex;
 
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -18,22 +18,34 @@ const WINDOW: Duration = Duration::from_secs(300);
 /// A member that has just started shows a shorter window, but at least this one.
 const WINDOW_MIN: Duration = Duration::from_secs(30);
 
-/// Title, names of the two lines, and the format of the values.
-type Chart = (&'static str, [&'static str; 2], fn(f64) -> String);
-const CHARTS: [Chart; 3] = [
-    ("Successful operations per second", ["writes", "reads"], |rate| {
-        number(rate.ceil() as u64)
-    }),
-    ("Latency, 99th percentile", ["writes", "reads"], latency),
+/// The format of values, and the lowest peak for which an axis is drawn.
+type Unit = (fn(f64) -> String, f64);
+const COUNT: Unit = (|count| number(count.ceil() as u64), 9.0);
+const SECONDS: Unit = (latency, 0.0009);
+
+/// Title, names of the two lines, and their unit.
+const CHARTS: [(&str, [&str; 2], Unit); 5] = [
+    ("Successful operations per second", ["writes", "reads"], COUNT),
+    ("Latency, 99th percentile", ["writes", "reads"], SECONDS),
     (
         "Write and fsync of the log",
         ["99th percentile", "median"],
-        latency,
+        SECONDS,
+    ),
+    (
+        "Failed calls per second",
+        ["server errors", "client errors"],
+        COUNT,
+    ),
+    (
+        "Watches and leases",
+        ["watches", "leases (0 on followers)"],
+        COUNT,
     ),
 ];
 
 /// The time, and a value for each line of each chart. An interval without events has no latency.
-type Sample = (Instant, [[Option<f64>; 2]; 3]);
+type Sample = (Instant, [[Option<f64>; 2]; CHARTS.len()]);
 
 /// The samples within [`WINDOW`], oldest first.
 #[derive(Default)]
@@ -55,7 +67,7 @@ impl Charts {
         let successes = || {
             [&write_rows[..], &[&GET.row, &RANGE.row, &SCAN.row]].map(|rows| {
                 let paths = rows.iter().flat_map(|row| row.paths);
-                paths.map(|path| calls::successes(path)).sum::<u64>() as f64
+                paths.map(|path| calls::successes(path)).sum::<u64>()
             })
         };
         let mut sources = [
@@ -66,15 +78,20 @@ impl Charts {
         ]
         .map(|histograms| (BucketCounts::of(&histograms), histograms));
         loop {
-            let (started, before) = (Instant::now(), successes());
+            let (started, succeeded, failed) = (Instant::now(), successes(), calls::failures());
             tokio::time::sleep(INTERVAL).await;
             let [writes, reads, syncs] = sources
                 .each_mut()
                 .map(|(counts, histograms)| counts.advance(histograms));
+            let rates = |old: [u64; 2], new: [u64; 2]| {
+                [0, 1].map(|line| Some((new[line] - old[line]) as f64 / started.elapsed().as_secs_f64()))
+            };
             let values = [
-                [0, 1].map(|line| Some((successes()[line] - before[line]) / started.elapsed().as_secs_f64())),
+                rates(succeeded, successes()),
                 [&writes, &reads].map(|calls| calls.quantile(0.99)),
                 [0.99, 0.5].map(|share| syncs.quantile(share)),
+                rates(failed, calls::failures()),
+                [&WATCHES, &LEASES].map(|gauge| Some(gauge.get() as f64)),
             ];
             let mut samples = self.0.lock();
             samples.retain(|(at, _)| at.elapsed() <= WINDOW);
@@ -144,10 +161,10 @@ fn latency(seconds: f64) -> String {
 }
 
 fn draw(samples: &VecDeque<Sample>, chart: usize) -> Markup {
-    let (title, names, format) = CHARTS[chart];
+    let (title, names, (format, peak_min)) = CHARTS[chart];
     let values = samples.iter().flat_map(|sample| sample.1[chart]).flatten();
     // The top of the axis is an even multiple of a power of ten, so that its half is also a round number.
-    let peak = values.fold(if chart == 0 { 9.0 } else { 0.0009 }, f64::max);
+    let peak = values.fold(peak_min, f64::max);
     let step = 2.0 * 10_f64.powf(peak.log10().floor());
     let top = (peak / step).ceil() * step;
     let end = samples.back().map_or_else(Instant::now, |sample| sample.0);
@@ -210,7 +227,7 @@ mod tests {
     fn a_line_has_a_gap_where_no_call_has_ended() {
         let start = Instant::now();
         let samples = [(0, Some(30.0)), (10, None), (20, Some(0.0)), (30, Some(20.0))];
-        let samples = samples.map(|(at, value)| (start + Duration::from_secs(at), [[value, None]; 3]));
+        let samples = samples.map(|(at, value)| (start + Duration::from_secs(at), [[value, None]; 5]));
         let chart = draw(&samples.into(), 1).into_string();
         assert!(
             chart.contains("M0 75h0M600 300h0L900 150h0") && chart.contains("40 s"),

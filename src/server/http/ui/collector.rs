@@ -119,6 +119,7 @@ impl Collector {
         let old_clients = std::mem::replace(clients, new_clients.ok().map(|reply| reply.0));
         let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
         let (headline, verdict) = sections::verdict(&report);
+        let history = gc.as_ref().ok().and_then(|gc| gc.as_ref().ok()?.history);
         Sections {
             collected: Instant::now(),
             time: time.replace('T', " ").replace('Z', " UTC"),
@@ -135,7 +136,7 @@ impl Collector {
                 (Some(old), Some(new)) => sections::clients(old, new),
                 _ => note("Measuring…"),
             },
-            backups: sections::backups(&report, node.node_id, &node.store),
+            backups: sections::backups(&report, history, node.node_id, &node.store),
         }
     }
 

@@ -208,7 +208,7 @@ impl StatusPage {
                         (card("prefixes", "Space by prefix", "keys and current values", &usage))
                         @let clients = if_allowed(viewer.sees_clients, &sections.clients);
                         (card("clients", "Busiest clients", &local, clients))
-                        (card("backups", "Backup and scrub", &remote, &sections.backups))
+                        (card("backups", "Undo, backup and scrub", &remote, &sections.backups))
                     }
                 }
             }

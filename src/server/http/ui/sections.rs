@@ -1,9 +1,9 @@
-//! Renders the verdict, the members, the clients, and the last backup and scrub.
+//! Renders the verdict, the members, the clients, the reach of undo, and the last backup and scrub.
 
 use std::cmp::Reverse;
 
 use maud::{Markup, html};
-use nezha_api::v1::{ClientsResponse, ScrubStatus};
+use nezha_api::v1::{ClientsResponse, HistoryStatus, ScrubStatus};
 use nezha_status::{MemberReport, Problem, ProblemKind, Report, client_rates};
 use nezha_store::Store;
 
@@ -125,7 +125,12 @@ pub(super) fn clients(before: &ClientsResponse, after: &ClientsResponse) -> Mark
     }
 }
 
-pub(super) fn backups(report: &Report, node_id: u64, store: &Store) -> Markup {
+pub(super) fn backups(
+    report: &Report,
+    history: Option<HistoryStatus>,
+    node_id: u64,
+    store: &Store,
+) -> Markup {
     let (backups, now_ms) = (store.backups(), store.executor().clock_ms());
     let newest_ms = backups.continuous_ms.max(backups.single_ms);
     let age = now_ms.saturating_sub(newest_ms);
@@ -146,8 +151,21 @@ pub(super) fn backups(report: &Report, node_id: u64, store: &Store) -> Markup {
     } else {
         duration(age) + " ago"
     };
+    let undo = match history {
+        None => ("unknown", "unknown".into()),
+        Some(history) if history.bytes_max == 0 => ("unknown", "not possible: the history is off".into()),
+        Some(history) if history.start_ms == 0 => ("unknown", "no writes yet".into()),
+        Some(history) => {
+            let reach = duration(now_ms.saturating_sub(history.start_ms));
+            (
+                "good",
+                format!("reaches back {reach}, to revision {}", history.oldest_revision),
+            )
+        }
+    };
     html! {
         dl {
+            div class=(undo.0) { dt { "Undo" } dd { (prose(&undo.1)) } }
             div class=(class) { dt { "Last backup" } dd { (time) ", " (prose(detail)) } }
             @for member in &report.members {
                 @let (class, text) = scrub(member.status.scrub.as_ref(), member.status.clock_ms);

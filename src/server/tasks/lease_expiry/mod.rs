@@ -31,6 +31,7 @@ use nezha_store::{Store, command};
 pub use timers::LeaseOwner;
 use timers::{Timers, seconds_to_duration};
 
+use crate::metrics::LEASES;
 use crate::platform::Mutex;
 
 #[cfg(feature = "testing")]
@@ -131,6 +132,7 @@ impl Lessor {
             if metrics.stopped.is_some() {
                 return;
             }
+            LEASES.set(self.lease_count() as i64);
             let import = self.store.import_state();
             if !metrics.is_leader() {
                 planted!("lease-local-clock" => self.measure_as_follower().await; continue);
