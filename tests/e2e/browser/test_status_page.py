@@ -75,6 +75,8 @@ def check_contents(cluster, page):
         value = f"figure:nth-child({chart}) .line0 b"
         wait_for(f"writes in chart {chart}", lambda: put(cluster, "x", "") and re.search("[1-9]", page.text(value)))
     page.wait("#backups", r"Undo\s+reaches back \d+ s, to revision 1")
+    # Regression: a cluster without a backup had the text "none, continuous" and a green mark.
+    page.wait("#backups .unknown", r"Last backup\s+none, kvctl backup run starts one")
     cluster.request(0, "/v3/lease/grant", {"TTL": 3600})
     page.wait("figure:nth-child(5)", f"0 watches.*{int(cluster.leader() == 0)} leases")
 

@@ -141,6 +141,8 @@ pub(super) fn backups(
         ("unknown", "but this member may lag: run `kvctl backup list`")
     } else if let Some(warning) = backups.warning(now_ms) {
         ("warning", warning)
+    } else if newest_ms == 0 {
+        ("unknown", "`kvctl backup run` starts one")
     } else if newest_ms == backups.continuous_ms {
         ("good", "continuous")
     } else {
