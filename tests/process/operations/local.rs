@@ -229,3 +229,22 @@ fn a_script_gets_temporary_clusters_without_arguments() {
     assert_eq!((code, out.as_str()), (0, "OK\n3\n2\n"), "{error}");
     assert_eq!(std::fs::read_dir(root.path()).unwrap().count(), 0, "{error}");
 }
+
+#[test]
+fn a_temporary_cluster_ends_at_once_if_a_node_cannot_start() {
+    let root = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let port = taken.local_addr().unwrap().port().to_string();
+    let (tmpdir, kvd) = (format!("TMPDIR={}", root.path().display()), kvd());
+    let args = [
+        &tmpdir,
+        kvd.to_str().unwrap(),
+        "local",
+        "--nodes=1",
+        "--client-port",
+        &port,
+    ];
+    let (code, out, error) = run(Path::new("env"), &args, PATIENCE);
+    assert_eq!((code, out.as_str()), (15, ""), "{error}");
+    assert_eq!(std::fs::read_dir(root.path()).unwrap().count(), 1, "{error}");
+}

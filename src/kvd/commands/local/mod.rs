@@ -1,15 +1,17 @@
 //! `kvd local`: runs a cluster on one machine, with one child process per node, and restarts nodes that end.
 
 mod log_file;
+mod options;
 mod ports;
 
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use clap::Args;
 use nezha_api::etcd::AuthStatusRequest;
 use nezha_api::v1::GetRequest;
 use nezha_api::v1::auth_service_client::AuthServiceClient;
@@ -29,58 +31,17 @@ use tonic::transport::Endpoint;
 
 use crate::node::exit;
 use crate::node::signals::{SUPERVISED, StopSignals};
+pub use options::LocalOptions;
 
 /// Delay before a restart, initially and at most; it doubles with each restart.
 const RESTART_DELAY: Duration = Duration::from_millis(250);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(10);
 /// After running this long, a node restarts with the initial delay again.
 const HEALTHY_AFTER: Duration = Duration::from_secs(30);
+/// Number of attempts to start a temporary cluster, if other programs take its ports first.
+const PORT_ATTEMPTS: u32 = 3;
 /// Maximum time for nodes to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(150);
-
-const EXAMPLES: &str = "\
-Examples:
-  kvd local                          a temporary cluster on free ports
-  read -r endpoints < <(kvd local)   the same in a script; `kill $!` stops it
-  kvd local --data-dir ./demo        keep the data, and use the ports from 7379
-  kvd local --data-dir ./demo --tls  with new certificates in ./demo/tls
-  kvd local --nodes 1 -- --value-bytes-max 64MiB
-  kill -9 $(cat demo/n1/kvd.pid)     kill a node; it is restarted
-
-The nodes are named n1, n2, ...; DIR/<node> contains the data, kvd.pid and kvd.log. Use the same DIR to \
-continue a cluster.
-Messages go to stderr. If stdout is not a terminal, it receives one line with the endpoints when all nodes \
-serve.";
-
-/// Options of `kvd local`.
-#[derive(Debug, Clone, Args)]
-#[command(after_help = EXAMPLES)]
-pub struct LocalOptions {
-    /// Number of nodes
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
-    pub nodes: u16,
-    /// Directory of the cluster, with one subdirectory per node [default: a new one in TMPDIR, which is
-    /// deleted at the end]
-    #[arg(long, value_name = "DIR")]
-    pub data_dir: Option<PathBuf>,
-    /// Client port of the first node; the others use the next ports [default: 7379 with --data-dir,
-    /// otherwise a free port]
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
-    pub client_port: Option<u16>,
-    /// Peer port of the first node; the others use the next ports [default: 7479 with --data-dir, otherwise a
-    /// free port]
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
-    pub peer_port: Option<u16>,
-    /// Use TLS on all ports, with certificates that are created at each start
-    #[arg(long)]
-    pub tls: bool,
-    /// Do not restart nodes that end
-    #[arg(long)]
-    pub no_restart: bool,
-    /// Options of kvd for every node
-    #[arg(last = true, value_name = "NODE OPTIONS")]
-    pub node_options: Vec<String>,
-}
 
 /// One node of the cluster.
 #[derive(Debug, Clone)]
@@ -96,17 +57,10 @@ pub fn run_local(options: &LocalOptions) -> i32 {
     // One thread: the kernel signals a child when the thread that started it ends. Another thread could
     // also discard a signal during `StopSignals::listen`.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let run = |data_dir: &Path| runtime?.block_on(supervise(options, data_dir));
-    let result = match &options.data_dir {
-        Some(dir) => run(dir),
-        None => TempDir::with_prefix("nezha-").and_then(|dir| {
-            let code = run(dir.path())?;
-            if code != 0 {
-                errln!("the logs and the data remain in {}", dir.keep().display());
-            }
-            Ok(code)
-        }),
-    };
+    let result = runtime.and_then(|runtime| match &options.data_dir {
+        Some(dir) => runtime.block_on(supervise(options, dir, Arc::default())),
+        None => runtime.block_on(supervise_temporary(options)),
+    });
     result.unwrap_or_else(|error| {
         errln!("kvd local: {error}");
         exit::OTHER
@@ -161,7 +115,25 @@ fn members(
     (0..options.nodes).map(member).collect()
 }
 
-async fn supervise(options: &LocalOptions, data_dir: &Path) -> io::Result<i32> {
+/// Runs a cluster in a new directory, and deletes this unless the start has failed.
+async fn supervise_temporary(options: &LocalOptions) -> io::Result<i32> {
+    let mut retries = 1..PORT_ATTEMPTS;
+    loop {
+        let (dir, is_starting) = (TempDir::with_prefix("nezha-")?, Arc::new(AtomicBool::new(true)));
+        let code = supervise(options, dir.path(), is_starting.clone()).await?;
+        if code != 0 && is_starting.load(Ordering::Relaxed) {
+            if code == exit::PORT_IN_USE && retries.next().is_some() {
+                continue;
+            }
+            errln!("start failed; the logs remain in {}", dir.keep().display());
+        }
+        return Ok(code);
+    }
+}
+
+/// While `is_starting` is set, the end of a node stops the cluster, because a script may wait for the
+/// endpoints. Clears it when the cluster is ready.
+async fn supervise(options: &LocalOptions, data_dir: &Path, is_starting: Arc<AtomicBool>) -> io::Result<i32> {
     // One supervisor per directory. Nodes of an earlier run may still be stopping.
     let _lock = match DataDir::open(data_dir) {
         Ok(lock) => lock,
@@ -185,8 +157,9 @@ async fn supervise(options: &LocalOptions, data_dir: &Path) -> io::Result<i32> {
         }
     };
     let mut signals = StopSignals::listen()?;
-    // Under nohup, stderr is not a terminal, and the signal stays ignored.
-    let hangup = io::stderr().is_terminal().then(|| listen(SignalKind::hangup()));
+    // Under nohup, neither is a terminal, and the signal stays ignored.
+    let has_terminal = io::stdin().is_terminal() || io::stderr().is_terminal();
+    let hangup = has_terminal.then(|| listen(SignalKind::hangup()));
     let mut hangup = hangup.transpose()?;
     let (stop, stopping) = watch::channel(false);
     let mut nodes = JoinSet::new();
@@ -197,17 +170,24 @@ async fn supervise(options: &LocalOptions, data_dir: &Path) -> io::Result<i32> {
             member.client,
             log_file::path(&member.dir).display()
         );
-        nodes.spawn(supervise_node(member, !options.no_restart, stopping.clone()));
+        nodes.spawn(supervise_node(
+            member,
+            !options.no_restart,
+            is_starting.clone(),
+            stopping.clone(),
+        ));
     }
     let mut guide = Box::pin(print_guide(options, tls.as_ref(), &members));
     let mut waiting = true;
     let mut worst = 0;
     loop {
         tokio::select! {
-            () = &mut guide, if waiting => waiting = false,
+            () = &mut guide, if waiting => {
+                waiting = false;
+                is_starting.store(false, Ordering::Relaxed);
+            }
             ended = nodes.join_next() => match ended {
-                // A script would otherwise wait for the endpoints for ever.
-                Some(Ok(code)) if waiting && options.data_dir.is_none() => {
+                Some(Ok(code)) if is_starting.load(Ordering::Relaxed) => {
                     worst = code;
                     break;
                 }
@@ -235,7 +215,12 @@ async fn supervise(options: &LocalOptions, data_dir: &Path) -> io::Result<i32> {
 }
 
 /// Runs a node and restarts it when it ends. Returns its last exit code if it is not restarted.
-async fn supervise_node(member: LocalMember, restart: bool, mut stopping: watch::Receiver<bool>) -> i32 {
+async fn supervise_node(
+    member: LocalMember,
+    restart: bool,
+    is_starting: Arc<AtomicBool>,
+    mut stopping: watch::Receiver<bool>,
+) -> i32 {
     let mut delay = RESTART_DELAY;
     // Start of the first attempt that failed for a transient reason.
     let mut failing_since: Option<Instant> = None;
@@ -267,6 +252,10 @@ async fn supervise_node(member: LocalMember, restart: bool, mut stopping: watch:
         };
         let code = status.code().unwrap_or(exit::OTHER);
         let (log, reason) = (log_file::path(&member.dir), log_file::last_line(&member.dir));
+        if is_starting.load(Ordering::Relaxed) {
+            errln!("{}: start failed: {reason}", member.name);
+            return code;
+        }
         if !is_transient(code) {
             failing_since = None;
         } else if failing_since.is_none() {
