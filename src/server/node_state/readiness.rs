@@ -113,8 +113,8 @@ impl Readiness {
         }
     }
 
-    /// Checks that this node has a leader or is about to have one, if a call requires that. New calls fail at
-    /// the latest when [`Readiness::interrupted`] ends the running ones. Errors: NO_LEADER.
+    /// Checks that this node has a leader or is about to have one, if a call requires that. It fails at the
+    /// latest when [`Readiness::interrupted`] ends the running calls. Errors: NO_LEADER.
     pub fn check_leader(&self, requires_leader: bool) -> Result<(), CallError> {
         if requires_leader
             && self.responder.leader.load().leader.is_none()

@@ -74,9 +74,9 @@ def check_contents(cluster, page):
     for chart in (1, 2, 3):
         value = f"figure:nth-child({chart}) .line0 b"
         wait_for(f"writes in chart {chart}", lambda: put(cluster, "x", "") and re.search("[1-9]", page.text(value)))
-    page.wait("#backups", r"Undo\s+reaches back \d+ s, to revision 1")
+    page.wait("#backups", r"Undo\s+reaches back \d+ (s|min), to revision 1")
     # Regression: a cluster without a backup had the text "none, continuous" and a green mark.
-    page.wait("#backups .unknown", r"Last backup\s+none, kvctl backup run starts one")
+    page.wait("#backups .unknown", r"Last backup\s+none, kvctl backup run TARGET starts one")
     cluster.request(0, "/v3/lease/grant", {"TTL": 3600})
     page.wait("figure:nth-child(5)", f"0 watches.*{int(cluster.leader() == 0)} leases")
 
@@ -112,6 +112,7 @@ def check_failures(cluster, page):
     wait_for("the same verdict in kvctl", agrees_with_kvctl)
     cluster.signal(1, signal.SIGSTOP)
     page.check("no-majority", "^Not available.*1 of 3 voters.*no response within")
+    page.wait("#backups", r"Undo\s+unknown: this member may lag")
     assert not page.errors(), page.errors()
 
     cluster.signal(0, signal.SIGSTOP)

@@ -137,12 +137,13 @@ pub(super) fn backups(
     let is_current = |member: &MemberReport| {
         member.id == node_id && member.reachable && member.status.read_error.is_empty()
     };
-    let (class, detail) = if !report.members.iter().any(is_current) {
+    let may_lag = !report.members.iter().any(is_current);
+    let (class, detail) = if may_lag {
         ("unknown", "but this member may lag: run `kvctl backup list`")
     } else if let Some(warning) = backups.warning(now_ms) {
         ("warning", warning)
     } else if newest_ms == 0 {
-        ("unknown", "`kvctl backup run` starts one")
+        ("unknown", "`kvctl backup run TARGET` starts one")
     } else if newest_ms == backups.continuous_ms {
         ("good", "continuous")
     } else {
@@ -156,7 +157,10 @@ pub(super) fn backups(
     let undo = match history {
         None => ("unknown", "unknown".into()),
         Some(history) if history.bytes_max == 0 => ("unknown", "not possible: the history is off".into()),
-        Some(history) if history.start_ms == 0 => ("unknown", "no writes yet".into()),
+        Some(_) if may_lag => ("unknown", "unknown: this member may lag".into()),
+        Some(history) if history.oldest_revision >= history.revision => {
+            ("unknown", "the history has no earlier revision".into())
+        }
         Some(history) => {
             let reach = duration(now_ms.saturating_sub(history.start_ms));
             (
