@@ -227,6 +227,9 @@ fn connection_args(matches: &ArgMatches) -> String {
             args += &format!(" --{name} {}", quote(&value.to_string_lossy()));
         }
     }
+    if matches.get_flag("insecure_skip_tls_verify") {
+        args += " --insecure-skip-tls-verify";
+    }
     args
 }
 

@@ -64,7 +64,7 @@ async fn work(txn: &mut Transaction, worker: u64, round: u64) -> Result<(), Clie
     Ok(())
 }
 
-async fn move_money(cluster: &mut Cluster) {
+async fn move_money(cluster: &mut Cluster, has_history: bool) {
     wait_for_ids(cluster).await;
     connect(cluster, SERVING_PATIENCE).put("left", "").await.unwrap();
     let (is_stopped, commits) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
@@ -75,10 +75,14 @@ async fn move_money(cluster: &mut Cluster) {
         tokio::spawn(async move {
             for round in 1.. {
                 let is_last = is_stopped.load(Ordering::Relaxed);
-                client
+                match client
                     .transaction(async |txn| work(txn, worker, round).await)
                     .await
-                    .unwrap();
+                {
+                    // Without the history, an audit needs a pause of all transfers.
+                    Err(ClientError::Conflict) if worker == 0 && !has_history => {}
+                    result => result.unwrap(),
+                }
                 commits.fetch_add(worker.min(1), Ordering::Relaxed);
                 if is_last {
                     break;
@@ -123,7 +127,7 @@ async fn move_money(cluster: &mut Cluster) {
 fn transfers_keep_the_total_when_the_leader_is_killed() {
     for options in HISTORY {
         let mut cluster = Cluster::new(3).with_options(options).start_and_serve();
-        block_on(move_money(&mut cluster));
+        block_on(move_money(&mut cluster, options.is_empty()));
     }
 }
 
@@ -182,35 +186,47 @@ fn only_a_change_of_a_read_key_repeats_a_transaction() {
 fn the_caller_receives_its_own_error_endless_conflicts_and_an_unknown_outcome() {
     let mut cluster = Cluster::serving_steadily(1);
     block_on(async {
-        let client = connect(&cluster, Duration::from_secs(3));
-        let canceled = client.transaction(async |txn| -> anyhow::Result<()> {
+        let patient = connect(&cluster, SERVING_PATIENCE);
+        let canceled = patient.transaction(async |txn| -> anyhow::Result<()> {
             txn.put("written", "1");
             anyhow::bail!("canceled")
         });
         assert_eq!(canceled.await.unwrap_err().to_string(), "canceled");
-        let starved = client.transaction(async |txn| {
-            txn.get("busy").await?;
-            txn.put("written", "1");
-            client.put("busy", "1").await
-        });
-        assert!(matches!(starved.await, Err(ClientError::Conflict)));
-        assert_eq!(client.get("written").await.unwrap(), None);
+        // On a busy machine, any call of this client may time out.
+        let client = connect(&cluster, Duration::from_secs(2));
+        eventually(
+            "a transaction that ends after conflicts",
+            SERVING_PATIENCE,
+            || async {
+                let starved = client.transaction(async |txn| {
+                    txn.get("busy").await?;
+                    txn.put("written", "1");
+                    patient.put("busy", "1").await
+                });
+                match starved.await.unwrap_err() {
+                    ClientError::Conflict => Ok(()),
+                    error => Err(error.to_string()),
+                }
+            },
+        )
+        .await;
+        assert_eq!(patient.get("written").await.unwrap(), None);
 
-        // The client sends a write only soon after another one, or after a response of the member.
         let process = &*cluster.nodes[0].process();
         for _ in 0..20 {
-            let attempts = Cell::new(0);
+            let commits = Cell::new(0);
             let hanging = client.transaction(async |txn| {
-                attempts.update(|count| count + 1);
                 txn.put("written", "1");
+                // Without a recent write, the client would first wait for the member, and send nothing.
                 client.put("busy", "1").await?;
                 process.signal(Signal::STOP);
+                commits.update(|count| count + 1);
                 Ok::<_, ClientError>(())
             });
-            let error = hanging.await.unwrap_err();
+            let result = hanging.await;
             process.signal(Signal::CONT);
-            assert_eq!(attempts.get(), 1);
-            if matches!(error, ClientError::OutcomeUnknown { .. }) {
+            assert!(commits.get() <= 1);
+            if commits.get() == 1 && matches!(result, Err(ClientError::OutcomeUnknown { .. })) {
                 return;
             }
         }

@@ -37,7 +37,11 @@ impl Client {
                 return Ok(());
             }
             let puts = join_all(batch.into_iter().map(|(key, value)| self.put(key, value)));
-            if let Some(cause) = puts.await.into_iter().find_map(Result::err) {
+            let errors = puts.await.into_iter().filter_map(Result::err);
+            // A rejection must not hide an unknown outcome.
+            if let Some(cause) =
+                errors.max_by_key(|error| matches!(error, ClientError::OutcomeUnknown { .. }))
+            {
                 let cause = Box::new(cause);
                 return Err(ClientError::Incomplete { written, cause });
             }

@@ -50,7 +50,7 @@ impl Client {
     /// ```
     ///
     /// A clone of `body` runs again only if a key that it has read has changed or appeared, so it should have
-    /// no other effects. Each get is one round trip. A transaction may read 128 keys and write as many
+    /// no other effects. The gets run one after the other. A transaction may read 128 keys and write as many
     /// (`--max-txn-ops` of kvd).
     ///
     /// Errors: that of `body`; [`ClientError::Conflict`] if the conflicts last until
