@@ -104,8 +104,9 @@ build: deps-build
 	deploy/setup/build.sh release kvd kvctl
 
 package: deps-package
-	NEZHA_VERSION=$$(deploy/package/version.sh) $(BUILD_DIST) kvd kvctl
-	deploy/package/build.sh target/dist target/package
+	export NEZHA_VERSION=$$(deploy/package/version.sh); $(BUILD_DIST) kvctl; deploy/package/optimize.py
+	ln -f target/dist/kvctl target/pgo/
+	deploy/package/build.sh target/pgo target/package
 
 # Installs and tests the files of a release. `make test-systems` does the same with target/release.
 package-test: package
@@ -161,7 +162,7 @@ deps-build deps-lint deps-test:
 	deploy/setup/build.sh
 
 deps-package:
-	deploy/setup/deps.sh build package
+	deploy/setup/deps.sh build package h2load
 
 deps-bench:
 	deploy/setup/deps.sh build protoc bench

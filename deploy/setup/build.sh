@@ -22,7 +22,7 @@ exec 8> >(report_progress)
 if [ "${NEZHA_PROFILE:-dev}" = dist ]; then
     # Replaces the settings of target/rocksdb.toml.
     export RUSTFLAGS=${RUSTFLAGS:-} ROCKSDB_STATIC=1
-    library=$(deploy/setup/rocksdb.sh bundled dist) built=target/dist
+    library=$(deploy/setup/rocksdb.sh bundled dist) built=target/${CARGO_BUILD_TARGET:-.}/dist
     [ "$#" -eq 0 ] || ROCKSDB_LIB_DIR=$library "${build[@]}" --profile dist
 else
     deploy/setup/rocksdb.sh configure
