@@ -3,6 +3,7 @@
 //! The age of a file is the time for which continuous backups have run since it was written: see
 //! [`Header::running_ms`]. A wall clock cannot distinguish a jump from a pause, so neither counts.
 
+use std::cmp::max_by_key;
 use std::collections::HashMap;
 
 use crate::catalog::Catalog;
@@ -71,5 +72,25 @@ impl Catalog {
         }
         obsolete.sort_by_key(|file| !file.is_snapshot());
         obsolete
+    }
+
+    /// Returns the start of the last restorable period of `chain` without a gap or a jump of the clock.
+    /// Ignores the files that are `obsolete`, and the snapshots before the log index `first_index`.
+    pub fn oldest_restorable_ms(
+        &self,
+        chain: &str,
+        obsolete: &[&BackupFile],
+        first_index: u64,
+    ) -> Option<u64> {
+        let own = obsolete.iter().filter(|file| file.header.chain == chain);
+        let first_index = own.map(|file| file.end().index + 1).fold(first_index, u64::max);
+        let mut spans = self.spans().into_iter();
+        let span = spans.rfind(|span| span.last().header.chain == chain)?;
+        let kept = span
+            .snapshots
+            .iter()
+            .find(|file| file.end().index >= first_index)?;
+        let after_jump = span.stretches().pop()?[0];
+        Some(max_by_key(kept.end(), after_jump.end(), |end| end.index).time_ms)
     }
 }

@@ -61,6 +61,16 @@ def output(*words, **more):
     return run(*words, **more).stdout.strip()
 
 
+@contextlib.contextmanager
+def background(*command, **options):
+    """Runs a command until the end of the block."""
+    with subprocess.Popen(command, **options) as process:
+        try:
+            yield
+        finally:
+            process.terminate()
+
+
 def build_go(source, name):
     """Compiles a Go program. Returns its path."""
     program = ROOT / f"target/test/go_{name}"

@@ -105,6 +105,23 @@ fn retention_keeps_each_time_within_it_and_the_newest_snapshot() {
 }
 
 #[test]
+fn the_oldest_restorable_time_follows_deleted_files_gaps_and_jumps() {
+    let start = |files, since_ms| {
+        let catalog = catalog(files);
+        catalog.oldest_restorable_ms("b", &catalog.obsolete_files(since_ms, "b"), 0)
+    };
+    assert_eq!(start("a1 a1-4 b5 b5-8 b8-12 b10 b12-15", 9), Some(5_000));
+    assert_eq!(start("a1 a1-4 b5 b5-8 b8-12 b10 b12-15", 11), Some(10_000));
+    assert_eq!(start("b1 b1-4 b6 b6-9", 0), Some(6_000));
+    assert_eq!(start("b1 b1-4 b4-6@900! b6-9@903", 0), Some(900_000));
+    assert_eq!(start("a1 b2-4", 0), None);
+    assert_eq!(
+        catalog("b1 b1-4 b3").oldest_restorable_ms("b", &[], 2),
+        Some(3_000)
+    );
+}
+
+#[test]
 fn retention_keeps_the_last_state_of_each_cluster() {
     assert_eq!(names(catalog("a1 b2 b2-4 z9").obsolete_files(99, "z")), "a1");
 }

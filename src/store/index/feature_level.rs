@@ -14,7 +14,7 @@ use nezha_api::log::request::Request;
 /// Level of an empty store, and of all commands whose header states no level. Lower levels were never
 /// released.
 pub const FIRST: u32 = 3;
-/// First level after that of version 0.2: keys of tokens are private.
+/// First level after that of version 0.2: keys of tokens are private, and backups report their reach.
 pub const V0_3: u32 = 4;
 /// Commands may have a `WriteTag`, and all members can resolve the outcome of a write.
 pub const WRITE_IDS: u32 = 5;
@@ -51,6 +51,7 @@ pub fn needed_by(request: &Request) -> u32 {
     match request {
         Request::Alarm(_) if has_next_level() => supported(),
         request if token_key(request).is_some_and(|key| key.is_private) => V0_3,
+        Request::Backup(progress) if progress.oldest_restorable_ms > 0 => V0_3,
         Request::Txn(_)
         | Request::LeaseGrant(_)
         | Request::LeaseRevoke(_)

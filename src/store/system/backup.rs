@@ -12,6 +12,10 @@ use crate::index::{Index, IndexError};
 const CHAINS_MAX: usize = 8;
 /// A continuous backup counts as stopped after this time without progress: one hour.
 const ACTIVE_MS: u64 = 3_600_000;
+/// The reports of running backups are at most this far apart.
+const REPORT_GAP_MAX_MS: u64 = 30_000;
+/// A continuous backup that is this far behind causes a warning.
+const LAG_MAX_MS: u64 = 5 * 60_000;
 
 /// One row with an empty key, which exists after the first backup.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -63,11 +67,27 @@ impl Backups {
     pub fn warning(&self, clock_ms: u64) -> Option<&'static str> {
         let age_minutes = |time_ms: u64| (time_ms > 0).then(|| clock_ms.saturating_sub(time_ms) / 60_000);
         // A continuous backup that has ended more than a day ago counts as switched off.
-        if age_minutes(self.continuous_ms).is_some_and(|age| (5..24 * 60).contains(&age)) {
+        if age_minutes(self.continuous_ms).is_some_and(|age| (LAG_MAX_MS / 60_000..24 * 60).contains(&age)) {
             return Some("the continuous backup is more than 5 minutes behind: check `kvctl backup run`");
         }
         let is_old = age_minutes(self.continuous_ms.max(self.single_ms))? >= 25 * 60;
         is_old.then_some("the newest backup is more than 25 hours old: start one with `kvctl backup run`")
+    }
+
+    /// Returns the oldest time that a running continuous backup can restore without a gap, in milliseconds
+    /// since 1970. Ignores stopped chains, whose files may have been deleted.
+    pub fn oldest_restorable_ms(&self, clock_ms: u64) -> Option<u64> {
+        let newest = self.chains.first()?;
+        let is_running = |chain: &&BackupProgress| {
+            chain.clock_ms.abs_diff(newest.clock_ms) < REPORT_GAP_MAX_MS
+                && chain.clock_ms.abs_diff(clock_ms) < LAG_MAX_MS
+        };
+        let times = self
+            .chains
+            .iter()
+            .filter(is_running)
+            .map(|chain| chain.oldest_restorable_ms);
+        times.filter(|time_ms| *time_ms > 0).min()
     }
 
     /// Whether a continuous backup has ever run. It may continue after any pause.
@@ -91,4 +111,29 @@ pub(crate) fn apply(rows: &mut SystemBatch<'_>, progress: &BackupProgress) -> Re
     }
     rows.set(b"", Some(backups));
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_running_backups_count_for_the_reach_of_a_restore() {
+        let report = |clock_ms, oldest_restorable_ms| BackupProgress {
+            clock_ms,
+            oldest_restorable_ms,
+            ..BackupProgress::default()
+        };
+        let backups = Backups {
+            chains: vec![
+                report(900_000, 0),
+                report(899_000, 70),
+                report(898_000, 50),
+                report(800_000, 1),
+            ],
+            ..Backups::default()
+        };
+        assert_eq!(backups.oldest_restorable_ms(901_000), Some(50));
+        assert_eq!(backups.oldest_restorable_ms(900_000 + LAG_MAX_MS), None);
+    }
 }

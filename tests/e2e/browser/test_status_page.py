@@ -12,7 +12,7 @@ import urllib.parse
 import clusters
 from clusters import ROOT, Failed, say, wait_for
 from e2e.browser.chromium import Chromium
-from e2e.support import KVCTL, KVD
+from e2e.support import KVCTL, KVD, background
 
 PASSWORD = "password-of-root"
 VALUE = "secret-value" * 100
@@ -76,7 +76,10 @@ def check_contents(cluster, page):
         wait_for(f"writes in chart {chart}", lambda: put(cluster, "x", "") and re.search("[1-9]", page.text(value)))
     page.wait("#backups", r"Undo\s+reaches back \d+ (s|min), to revision 1")
     # Regression: a cluster without a backup had the text "none, continuous" and a green mark.
-    page.wait("#backups .unknown", r"Last backup\s+none, kvctl backup run TARGET starts one")
+    page.wait("#backups .unknown + .unknown", r"Last backup\s+none, kvctl backup run TARGET starts one")
+    page.wait("#backups .unknown", r"Restore\s+not possible without a backup")
+    with background(KVCTL, f"--endpoints={cluster.endpoint(0)}", "backup", "run", cluster.directory / "backups"):
+        page.wait("#backups", r"Restore\s+reaches back \d+ (s|min) without a gap.*\s+Last backup\s+.*continuous")
     cluster.request(0, "/v3/lease/grant", {"TTL": 3600})
     page.wait("figure:nth-child(5)", f"0 watches.*{int(cluster.leader() == 0)} leases")
 

@@ -17,7 +17,7 @@ import urllib.request
 import clusters
 from clusters import ROOT, wait_for
 from e2e.deploy.alert_scenarios import SCENARIOS, Cluster
-from e2e.support import equal, run
+from e2e.support import KVCTL, background, equal, run
 
 MONITORING = ROOT / "deploy/monitoring"
 RULES = (MONITORING / "rules.yml").read_text()
@@ -116,6 +116,7 @@ def play_all(directory, stack):
     wait("members without a sample", lambda: endpoints - prometheus.instances("etcd_server_has_leader == 1", endpoints), set())
 
     results = [threads.submit(play, scenario, cluster, prometheus) for scenario, cluster in zip(SCENARIOS, faulty)]
+    stack.enter_context(background(KVCTL, f"--endpoints={healthy.endpoint(0)}", "backup", "run", directory / "backups"))
     check_healthy(healthy, prometheus)
     failures = []
     for scenario, cluster, result in zip(SCENARIOS, faulty, results):

@@ -4,7 +4,6 @@ The script fails if the data lacks a kind of file, of log request or of system r
 """
 
 import base64
-import contextlib
 import json
 import os
 import re
@@ -16,7 +15,7 @@ import time
 from clusters import ROOT, run_script, wait_for
 from e2e.releases.archives import ARCHIVES, PASSWORD, Member, check_archive, dump, scratch_folder, version
 from e2e.servers import Etcd, started
-from e2e.support import KVCTL, KVD, run
+from e2e.support import KVCTL, KVD, background, run
 
 # The leader records the remaining time of leases every five minutes.
 CHECKPOINT_SECONDS = 305
@@ -28,15 +27,6 @@ FILES = ["IDENTITY", "PEERS", "CURRENT", "log/*.log", "store-*/MARKS", "store-*/
 FILLER = {"success": [{"request_put": {"key": "filler"}}], "failure": [{"request_put": {"key": "filler", "value": "f" * (1 << 20)}}]}
 # Only the upgrade of a cluster writes this request; test_upgrade.py tests it.
 UNUSED_REQUESTS = {"RaiseFeatureLevel"}
-
-
-@contextlib.contextmanager
-def background(*command, **options):
-    with subprocess.Popen(command, **options) as process:
-        try:
-            yield
-        finally:
-            process.terminate()
 
 
 def put(server, key, value, lease=0):

@@ -4,10 +4,11 @@
 
 use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use clap::Args;
-use nezha_api::v1::{LogPosition, ReadLogRequest};
+use nezha_api::v1::{LogPosition, ReadLogRequest, RecordBackupRequest};
 use nezha_backup::{BackupError, Catalog, Header, IndexHash, Target, TargetLock, chain_name};
 use nezha_support::signals::listen;
 use tokio::signal::unix::SignalKind;
@@ -162,6 +163,8 @@ async fn write_chains(
             name: header.chain,
             end: Cell::new(header.end),
             snapshot_index: Cell::new(u64::MAX),
+            intact_index: Cell::new(0),
+            oldest_restorable_ms: Cell::new(0),
             log_bytes: Cell::new(header.log_bytes),
             copying_snapshot: Mutex::new(()),
             listed: Cell::new(None),
@@ -183,7 +186,7 @@ async fn start_chain(target: &Target, source: &mut BackupSource) -> Result<Heade
     target.check_owner(from.position.cluster_id).await?;
     let chain = chain_name(&from.position);
     // From now on, the members keep the log, and write the time into it.
-    record(&from.member, &chain, from.position.index, 0).await;
+    record(&from.member, &chain, from.position.index, None).await;
     Ok(Header {
         chain,
         // A cluster that has been idle has an old time in its log.
@@ -197,8 +200,15 @@ async fn start_chain(target: &Target, source: &mut BackupSource) -> Result<Heade
 }
 
 /// Only logs an error, because a cluster that rejects writes also needs a backup.
-async fn record(member: &MemberConnection, chain: &str, log_index: u64, restorable_ms: u64) {
-    if let Err(error) = member.record(chain, log_index, restorable_ms).await {
+async fn record(member: &MemberConnection, chain: &str, log_index: u64, times: Option<RangeInclusive<u64>>) {
+    let (oldest_restorable_ms, restorable_ms) = times.map_or((0, 0), RangeInclusive::into_inner);
+    let progress = RecordBackupRequest {
+        chain: chain.to_owned(),
+        log_index,
+        restorable_ms,
+        oldest_restorable_ms,
+    };
+    if let Err(error) = member.record(progress).await {
         print_event(format!(
             "recording the progress failed  error={}",
             CliError::from(error).cause()
@@ -215,6 +225,10 @@ struct Chain<'a> {
     end: Cell<LogPosition>,
     /// Log index of a snapshot after which no log file is missing; `u64::MAX` if there is none.
     snapshot_index: Cell<u64>,
+    /// Files before this log index may be corrupt.
+    intact_index: Cell<u64>,
+    /// See [`Catalog::oldest_restorable_ms`].
+    oldest_restorable_ms: Cell<u64>,
     /// Size of the log after the last snapshot, before compression. A restore needs this disk space.
     log_bytes: Cell<u64>,
     /// [`Header::running_ms`] at an instant.
@@ -282,13 +296,10 @@ impl Chain<'_> {
         }
         *due = asked_at + LOG_INTERVAL;
         let end = self.end.get();
-        let restorable_ms = if end.index >= self.snapshot_index.get() {
-            end.time_ms
-        } else {
-            0
-        };
+        let restorable =
+            (end.index >= self.snapshot_index.get()).then(|| self.oldest_restorable_ms.get()..=end.time_ms);
         // This is a log entry, so that the next file also advances the time of an idle cluster.
-        record(&from.member, &self.name, end.index, restorable_ms).await;
+        record(&from.member, &self.name, end.index, restorable).await;
         Ok(true)
     }
 
@@ -383,6 +394,9 @@ impl Chain<'_> {
         let pause = (listed_at.elapsed() * LIST_PAUSE_FACTOR).clamp(LIST_INTERVAL_MIN, LIST_INTERVAL_MAX);
         catalog.check_owner(self.end.get().cluster_id)?;
         let last_snapshot = self.last_snapshot(&catalog);
+        if last_snapshot.is_none() {
+            self.intact_index.set(self.end.get().index);
+        }
         self.delete_old_files(catalog).await;
         if let Some((last, bytes)) = last_snapshot {
             let log_bytes_max = || self.end.get().live_bytes.max(bytes).max(LOG_BYTES_MIN);
@@ -455,8 +469,13 @@ impl Chain<'_> {
         let retention_ms = u64::try_from(self.args.retention.as_millis()).unwrap_or(u64::MAX);
         let since_ms = self.running_ms().saturating_sub(retention_ms);
         let deleted = async {
-            catalog.read_ages(since_ms).await?;
+            catalog
+                .read_ages(since_ms)
+                .await
+                .inspect_err(|_| self.oldest_restorable_ms.set(0))?;
             let obsolete = catalog.obsolete_files(since_ms, &self.name);
+            let oldest_ms = catalog.oldest_restorable_ms(&self.name, &obsolete, self.intact_index.get());
+            self.oldest_restorable_ms.set(oldest_ms.unwrap_or(0));
             self.args.target.delete(&obsolete).await.map(|()| obsolete.len())
         };
         match deleted.await {

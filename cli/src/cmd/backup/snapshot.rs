@@ -1,6 +1,6 @@
 //! Copies a snapshot from a member to a target; `kvctl backup save`.
 
-use nezha_api::v1::{LogPosition, ReadSnapshotRequest, ReadSnapshotResponse};
+use nezha_api::v1::{LogPosition, ReadSnapshotRequest, ReadSnapshotResponse, RecordBackupRequest};
 use nezha_backup::{EXTENSION, Header, Target, chain_name};
 use nezha_client::ClientError;
 use nezha_support::time::format_time;
@@ -112,7 +112,11 @@ pub async fn save(context: &Context, target: &Target) -> Result<(), CliError> {
     let LogPosition {
         revision, time_ms, ..
     } = transfer.position;
-    if let Err(error) = transfer.member.record("", 0, time_ms).await {
+    let progress = RecordBackupRequest {
+        restorable_ms: time_ms,
+        ..RecordBackupRequest::default()
+    };
+    if let Err(error) = transfer.member.record(progress).await {
         print_event(format!(
             "the backup is complete, but recording it for the metrics failed  error={error}"
         ));

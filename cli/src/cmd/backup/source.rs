@@ -123,12 +123,7 @@ impl MemberConnection {
     }
 
     /// Records the progress of a backup in the cluster.
-    pub async fn record(&self, chain: &str, log_index: u64, restorable_ms: u64) -> Result<(), ClientError> {
-        let request = RecordBackupRequest {
-            chain: chain.to_owned(),
-            log_index,
-            restorable_ms,
-        };
+    pub async fn record(&self, request: RecordBackupRequest) -> Result<(), ClientError> {
         self.in_time(self.client.record_backup(&self.endpoint, &request))
             .await
             .map(drop)

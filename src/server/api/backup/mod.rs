@@ -15,6 +15,7 @@ use nezha_api::v1::{
     ReadSnapshotRequest, ReadSnapshotResponse, RecordBackupRequest, RecordBackupResponse,
 };
 use nezha_raft::encode_entries;
+use nezha_store::index::feature_level;
 use nezha_store::{Store, StoreError, command, log_position};
 use tonic::body::Body;
 
@@ -154,11 +155,17 @@ impl BackupHandler {
             let clock = command::request_of(call.caller, Request::ClockMs(clock_ms));
             self.proposer.write(clock, call.clone()).await?;
         }
+        let has_level = self.store.index().state().feature_level >= feature_level::V0_3;
         let progress = BackupProgress {
             chain: request.chain,
             log_index: request.log_index,
             restorable_ms: request.restorable_ms,
             clock_ms,
+            oldest_restorable_ms: if has_level {
+                request.oldest_restorable_ms
+            } else {
+                0
+            },
         };
         let command = command::request_of(call.caller, Request::Backup(progress));
         let result = self.proposer.write(command, call).await?;

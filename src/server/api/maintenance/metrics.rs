@@ -192,6 +192,14 @@ impl MaintenanceHandler {
             &Vec::from_iter(times.map(|(kind, time_ms)| (kind, time_ms as f64 / 1000.0))),
         );
         to.gauge(
+            "nezha_backup_oldest_timestamp_seconds",
+            "Oldest time that a running continuous backup can restore without a gap. 0: unknown.",
+            backups
+                .oldest_restorable_ms(store.executor().clock_ms())
+                .unwrap_or(0)
+                / 1000,
+        );
+        to.gauge(
             "nezha_alarms",
             "Number of alarms that clients have activated.",
             store.alarms().active.len() as u64,

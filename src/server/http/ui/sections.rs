@@ -1,4 +1,4 @@
-//! Renders the verdict, the members, the clients, the reach of undo, and the last backup and scrub.
+//! Renders the verdict, the members, the clients, and the state of undo, backups and scrubs.
 
 use std::cmp::Reverse;
 
@@ -169,9 +169,25 @@ pub(super) fn backups(
             )
         }
     };
+    let restore = match backups.oldest_restorable_ms(now_ms) {
+        _ if may_lag => ("unknown", "unknown: this member may lag".into()),
+        Some(oldest_ms) => {
+            let reach = duration(now_ms.saturating_sub(oldest_ms));
+            (
+                class,
+                format!("reaches back {reach} without a gap; `kvctl backup list` shows all times"),
+            )
+        }
+        None if newest_ms == 0 => ("unknown", "not possible without a backup".into()),
+        None => (
+            "unknown",
+            "`kvctl backup list TARGET` shows the restorable times".into(),
+        ),
+    };
     html! {
         dl {
             div class=(undo.0) { dt { "Undo" } dd { (prose(&undo.1)) } }
+            div class=(restore.0) { dt { "Restore" } dd { (prose(&restore.1)) } }
             div class=(class) { dt { "Last backup" } dd { (time) ", " (prose(detail)) } }
             @for member in &report.members {
                 @let (class, text) = scrub(member.status.scrub.as_ref(), member.status.clock_ms);
