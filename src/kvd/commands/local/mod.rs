@@ -119,7 +119,9 @@ fn members(
 async fn supervise_temporary(options: &LocalOptions) -> io::Result<i32> {
     let mut retries = 1..PORT_ATTEMPTS;
     loop {
-        let (dir, is_starting) = (TempDir::with_prefix("nezha-")?, Arc::new(AtomicBool::new(true)));
+        let advise = |error| io::Error::other(format!("{error}; set TMPDIR or --data-dir"));
+        let dir = TempDir::with_prefix("nezha-").map_err(advise)?;
+        let is_starting = Arc::new(AtomicBool::new(true));
         let code = supervise(options, dir.path(), is_starting.clone()).await?;
         if code != 0 && is_starting.load(Ordering::Relaxed) {
             if code == exit::PORT_IN_USE && retries.next().is_some() {
