@@ -10,7 +10,8 @@ reachable="ack-before-fsync apply-before-commit flush-without-log purge-past-flu
     unlink-before-flush unlink-pinned stale-read-deposed read-index-reused write-lost-on-transfer snapshot-misses-last
     scan-two-revisions skip-crc install-not-atomic txn-compares-own-write lease-local-clock snapshot-misses-history history-bytes-kept
     progress-overtakes-event slow-watch-loses-event event-before-commit watch-misses-start
-    follower-reuses-read-index resend-before-fence answer-of-other-write"
+    follower-reuses-read-index resend-before-fence answer-of-other-write
+    compared-value-outdated snapshot-misses-users token-outlives-password restore-keeps-revision"
 failed=0
 for bug in ${*:-$reachable}; do
     if ! NEZHA_PLANTED_BUG=$bug target/planted/nezha-sim --seeds 1..501 --until-found; then

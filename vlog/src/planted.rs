@@ -27,6 +27,8 @@ const NAMES: &[&str] = &[
     "install-not-atomic",
     // The comparisons of a transaction see its first write.
     "txn-compares-own-write",
+    // Apply uses the leader's comparison of a value even if the key has changed since.
+    "compared-value-outdated",
     // An installed snapshot lacks the rows of the history.
     "snapshot-misses-history",
     // A view of the index does not keep the buckets of the history.
@@ -83,6 +85,8 @@ const NAMES: &[&str] = &[
     "nested-branch-unchecked",
     // A watch is checked only when it is created.
     "watch-outlives-permission",
+    // A token stays valid after a change of the password.
+    "token-outlives-password",
     // An installed snapshot lacks the users.
     "snapshot-misses-users",
 ];

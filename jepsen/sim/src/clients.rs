@@ -8,10 +8,11 @@ use nezha_jepsen::run::finals::{self, Extent};
 use nezha_jepsen::run::load::{Load, Plan};
 use nezha_jepsen::run::watchers::Watchers;
 use nezha_jepsen::workload::{Recorder, Workload};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::time::sleep;
 
-use crate::checks::{many_leases, revisions};
+use crate::checks::{backup, many_leases, revisions, users};
 use crate::env::host::Host;
 use crate::env::net::{client_addr, dialer};
 use crate::signals::Signals;
@@ -27,6 +28,10 @@ pub struct Clients {
     pub hosts: Vec<Arc<Host>>,
     /// Whether one more client holds many leases.
     pub holds_many_leases: bool,
+    /// Whether authentication is on, and one more client changes users.
+    pub has_users: bool,
+    /// If set, one more client copies backups, and stores them here when it stops.
+    pub backups: Option<Arc<Mutex<Vec<backup::Chain>>>>,
     /// Workloads of the clients.
     pub workloads: Vec<Arc<dyn Workload>>,
     /// Number of clients.
@@ -52,6 +57,10 @@ impl Clients {
     pub async fn run(self) -> anyhow::Result<()> {
         let names: Vec<String> = self.hosts.iter().map(|host| host.name.clone()).collect();
         let endpoints: Vec<String> = names.iter().map(|name| client_addr(name)).collect();
+        if self.has_users {
+            users::enable(&names[0]).await?;
+        }
+        self.signals.started.store(true, Ordering::Relaxed);
         let plan = Plan {
             roaming: None,
             seed: self.seed,
@@ -72,6 +81,21 @@ impl Clients {
                 seed,
                 self.signals.clone(),
             )));
+        }
+        if self.has_users {
+            checks.push(tokio::spawn(users::check(
+                names.clone(),
+                self.seed,
+                self.signals.clone(),
+            )));
+        }
+        if let Some(backups) = self.backups {
+            let (names, signals) = (names.clone(), self.signals.clone());
+            checks.push(tokio::spawn(async move {
+                let chains = backup::copy(&names, !self.seed, &signals.stop).await;
+                *backups.lock() = chains;
+                Ok(())
+            }));
         }
         if self.holds_many_leases {
             checks.push(tokio::spawn(many_leases::hold(names, self.signals.clone())));

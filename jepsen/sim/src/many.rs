@@ -33,6 +33,10 @@ pub struct SeedResult {
     pub compared_revisions: u64,
     /// Number of renewals of the client with many leases.
     pub renewals: u64,
+    /// Number of revocations that were checked.
+    pub revocations: u64,
+    /// Number of restored backups with a log.
+    pub restores: u64,
     /// Simulated seconds.
     pub simulated: f64,
     /// Number of injected faults by name.
@@ -54,6 +58,8 @@ impl SeedResult {
             events: ran.history.watch_events() as u64,
             compared_revisions: ran.compared_revisions,
             renewals: ran.renewals,
+            revocations: ran.revocations,
+            restores: ran.restores,
             simulated: ran.simulated.as_secs_f64(),
             faults: ran.faults.clone(),
             planned: ran.planned,
@@ -120,6 +126,8 @@ pub struct Totals {
     operations: u64,
     ok: u64,
     events: u64,
+    revocations: u64,
+    restores: u64,
     simulated: f64,
     faults: BTreeMap<String, u64>,
 }
@@ -130,6 +138,8 @@ impl Totals {
         self.operations += line.operations;
         self.ok += line.ok;
         self.events += line.events;
+        self.revocations += line.revocations;
+        self.restores += line.restores;
         self.simulated += line.simulated;
         for (kind, count) in &line.faults {
             *self.faults.entry(kind.clone()).or_default() += count;
@@ -144,12 +154,15 @@ impl fmt::Display for Totals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} seeds, {} failed; {} operations ({} ok), {} watch events, {:.2} h simulated",
+            "{} seeds, {} failed; {} operations ({} ok), {} watch events, {} revocations, {} restores, \
+             {:.2} h simulated",
             self.seeds,
             self.failed.len(),
             self.operations,
             self.ok,
             self.events,
+            self.revocations,
+            self.restores,
             self.simulated / 3600.0,
         )
     }

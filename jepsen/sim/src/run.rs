@@ -11,10 +11,12 @@ use nezha_checker::history::History;
 use nezha_jepsen::workload::{self, Lease, Recorder, Scan, Workload};
 use nezha_store::HashOptions;
 use nezha_store::index::ScanRange;
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sha2::{Digest, Sha256};
 
+use crate::checks::backup;
 use crate::checks::invariants::{Invariants, Subject};
 use crate::clients::Clients;
 use crate::env::host::{Bootstrap, Host};
@@ -42,6 +44,12 @@ const LONG_ONE_IN: u32 = 8;
 
 /// One of so many runs has `--history off`.
 const HISTORY_OFF_ONE_IN: u32 = 6;
+
+/// One of so many runs has users.
+const USERS_ONE_IN: u32 = 3;
+
+/// One of so many runs has backups. They delay purges, so that members need fewer snapshots.
+const BACKUPS_ONE_IN: u32 = 3;
 
 /// A run with so many successful operations is invalid if its watches have received no event.
 const OK_WITHOUT_EVENTS_MAX: usize = 1000;
@@ -71,10 +79,13 @@ pub fn run(options: &RunOptions) -> RunResult {
     let is_ordinary_day = options.schedule == Schedule::OrdinaryDay;
     let recorder = Arc::new(Recorder::default());
     let signals = Arc::new(Signals::default());
+    let backups = Arc::<Mutex<Vec<backup::Chain>>>::default();
     let mut clients = Clients {
         seed: rng.random(),
         hosts: Vec::new(),
         holds_many_leases: is_ordinary_day,
+        has_users: rng.random_ratio(1, USERS_ONE_IN),
+        backups: rng.random_ratio(1, BACKUPS_ONE_IN).then(|| backups.clone()),
         workloads: workloads(rng.random_ratio(1, LONG_ONE_IN)),
         clients: 16,
         watchers: 3,
@@ -132,6 +143,9 @@ pub fn run(options: &RunOptions) -> RunResult {
         });
         let endpoints = names.iter().map(|name| client_addr(name)).collect();
         runner.sim.client("operator", operator::run(queue, endpoints));
+        runner.wait_for("clients start", BOOTSTRAP_TIMEOUT, |_| {
+            signals.started.load(Ordering::Relaxed)
+        });
         runner.play(options, &plan);
         runner.heal();
         if options.schedule == Schedule::Mixed {
@@ -151,11 +165,13 @@ pub fn run(options: &RunOptions) -> RunResult {
             }
             runner.read(&signals);
             runner.compare();
+            runner.restore_backups(std::mem::take(&mut backups.lock()));
         }
     }
     runner.ran.violations.append(&mut signals.violations.lock());
     runner.ran.compared_revisions = signals.compared_revisions.load(Ordering::Relaxed);
     runner.ran.renewals = signals.renewals.load(Ordering::Relaxed);
+    runner.ran.revocations = signals.revocations.load(Ordering::Relaxed);
     runner.check(recorder.history())
 }
 
@@ -243,6 +259,17 @@ impl Runner<'_> {
                     }
                 }
                 Err(error) => self.violated(format!("hash of {} failed: {error}", host.name)),
+            }
+        }
+    }
+
+    /// Restores each backup, and compares it with the model. (R27)
+    fn restore_backups(&mut self, chains: Vec<backup::Chain>) {
+        for chain in chains {
+            let has_log = chain.has_log();
+            match backup::check_restore(chain, &self.invariants.model, &mut self.rng) {
+                Ok(()) => self.ran.restores += u64::from(has_log),
+                Err(error) => self.violated(format!("R27: {error:#}")),
             }
         }
     }

@@ -61,6 +61,10 @@ pub struct RunResult {
     pub compared_revisions: u64,
     /// Number of renewals of the client with many leases (R23).
     pub renewals: u64,
+    /// Number of revocations that were checked (R26).
+    pub revocations: u64,
+    /// Number of restored backups with a log (R27).
+    pub restores: u64,
     /// Simulated duration.
     pub simulated: Duration,
     /// Hash of all observations; the same seed gives the same hash.

@@ -7,6 +7,8 @@ use parking_lot::Mutex;
 /// Signals between the simulation and its clients.
 #[derive(Default)]
 pub struct Signals {
+    /// Clients have set up the cluster, and run the workloads.
+    pub started: AtomicBool,
     /// Clients must stop.
     pub stop: AtomicBool,
     /// Clients have stopped.
@@ -23,4 +25,6 @@ pub struct Signals {
     pub compared_revisions: AtomicU64,
     /// Number of renewals of the client with many leases.
     pub renewals: AtomicU64,
+    /// Number of revocations after which no member has allowed a call that one had allowed before.
+    pub revocations: AtomicU64,
 }

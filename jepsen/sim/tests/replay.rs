@@ -25,8 +25,8 @@ fn line(args: &[&str]) -> SeedResult {
 
 #[test]
 fn the_same_seed_does_the_same() {
-    let mut traces = Vec::new();
-    for seed in ["3", "4", "5", "6"] {
+    let (mut traces, mut revocations, mut restores) = (Vec::new(), 0, 0);
+    for seed in ["2", "3", "4", "5"] {
         let args = ["--seed", seed, "--seconds", "8"];
         let (first, second) = (line(&args), line(&args));
         assert_eq!(first.trace, second.trace, "seed {seed}");
@@ -36,8 +36,13 @@ fn the_same_seed_does_the_same() {
             first.ok > 100 && first.events > 0 && first.compared_revisions > 0,
             "{first:?}"
         );
+        (revocations, restores) = (revocations + first.revocations, restores + first.restores);
         traces.push(first.trace);
     }
+    assert!(
+        revocations > 0 && restores > 0,
+        "{revocations} revocations, {restores} restores"
+    );
     traces.sort();
     traces.dedup();
     assert_eq!(traces.len(), 4, "seeds differ");

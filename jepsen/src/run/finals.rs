@@ -112,7 +112,7 @@ async fn read_all(client: &mut Client, workload: &dyn Workload, recovered: Insta
             "scan",
         ),
         FinalRead::Txn(keys) => (
-            succeeds(recovered, async || txn::run(client, keys.clone()).await).await,
+            succeeds(recovered, async || txn::run(client, keys.clone(), &[]).await).await,
             "transaction",
         ),
         FinalRead::Expired(limit) => {

@@ -45,8 +45,8 @@ impl Workload for Txn {
 
     fn run<'a>(&'a self, client: &'a mut Client) -> BoxFuture<'a, ()> {
         Box::pin(async move {
-            // Last seen revision of each key.
-            let mut seen = [0; KEYS];
+            // Last seen revision and value of each key.
+            let mut seen: [Option<Found>; KEYS] = Default::default();
             while client.turn().await {
                 let (count, is_compared, is_written) = match client.rng.random_range(0..10) {
                     0..3 => (KEYS, false, false),
@@ -57,20 +57,25 @@ impl Workload for Txn {
                 let mut numbers: Vec<usize> = (0..KEYS).collect();
                 numbers.shuffle(&mut client.rng);
                 numbers.truncate(count);
-                let mut keys = Vec::with_capacity(count);
+                let (mut keys, mut values) = (Vec::with_capacity(count), Vec::with_capacity(count));
                 for number in &numbers {
                     // Short values are inline in the index.
                     let len = client.rng.random_range(0..300);
                     let value = is_written.then(|| client.new_value(len));
-                    keys.push(key(*number, is_compared.then_some(seen[*number]), value));
+                    let last = seen[*number].as_ref();
+                    let revision = last.and_then(|last| last.stamp).map_or(0, |stamp| stamp.revision);
+                    keys.push(key(*number, is_compared.then_some(revision), value));
+                    values.push(
+                        last.filter(|_| client.rng.random())
+                            .map(|last| last.value.clone()),
+                    );
                 }
                 if let Outcome::Ok {
                     response: Response::Txn { found, .. },
-                } = run(client, keys).await
+                } = run(client, keys, &values).await
                 {
                     for (number, found) in numbers.into_iter().zip(found) {
-                        let stamp = found.and_then(|found| found.stamp);
-                        seen[number] = stamp.map_or(0, |stamp| stamp.revision);
+                        seen[number] = found;
                     }
                 }
             }
@@ -78,9 +83,10 @@ impl Workload for Txn {
     }
 }
 
-/// Runs and records a transaction.
-pub async fn run(client: &mut Client, keys: Vec<TxnKey>) -> Outcome {
-    let request = request(&keys);
+/// Runs and records a transaction. If `values` has the name of a key's value at its expected revision, the
+/// request compares this value instead. Values are unique, so the checkers expect the same result.
+pub async fn run(client: &mut Client, keys: Vec<TxnKey>, values: &[Option<String>]) -> Outcome {
+    let request = request(&keys, values);
     client
         .record(Call::Txn { keys }, move |connection| async move {
             connection.txn(request).await.map(response)
@@ -89,17 +95,25 @@ pub async fn run(client: &mut Client, keys: Vec<TxnKey>) -> Outcome {
 }
 
 /// Creates the request: compares and writes keys, and reads all of them at the end in any case.
-fn request(keys: &[TxnKey]) -> TxnRequest {
+fn request(keys: &[TxnKey], values: &[Option<String>]) -> TxnRequest {
     let operation = |request| RequestOp {
         request: Some(request),
     };
     let name = |key: &TxnKey| Bytes::copy_from_slice(key.key.as_bytes());
-    let compare = keys.iter().filter_map(|key| {
+    let compare = keys.iter().enumerate().filter_map(|(position, key)| {
+        let revision = key.expected?.cast_signed();
+        let (target, operand) = match values.get(position) {
+            Some(Some(name)) => (
+                CompareTarget::Value,
+                TargetUnion::Value(value::bytes(name).into()),
+            ),
+            _ => (CompareTarget::Mod, TargetUnion::ModRevision(revision)),
+        };
         Some(Compare {
             result: CompareResult::Equal.into(),
-            target: CompareTarget::Mod.into(),
+            target: target.into(),
             key: name(key),
-            target_union: Some(TargetUnion::ModRevision(key.expected?.cast_signed())),
+            target_union: Some(operand),
             range_end: Bytes::new(),
         })
     });

@@ -220,6 +220,7 @@ impl Node {
             limits: client_limits,
             tls: client_tls,
             ignores_certificate_names: config.ignores_certificate_names,
+            simulated_certificate_name: net.simulated_certificate_name(),
             accountant: accountant.clone(),
             service: port_service(client_router),
         };
@@ -231,6 +232,7 @@ impl Node {
             let server = PortServer {
                 limits: nezha_server::METRICS_PORT,
                 ignores_certificate_names: false,
+                simulated_certificate_name: "",
                 tls: tls::acceptor(&tls, &config.advertise_client)?,
                 accountant: new_accountant(OTHER_PORT_BYTES),
                 service: port_service(router.http()),
@@ -242,6 +244,7 @@ impl Node {
             limits: peer_limits,
             tls: peer_tls,
             ignores_certificate_names: false,
+            simulated_certificate_name: "",
             accountant: new_accountant(OTHER_PORT_BYTES),
             service: port_service(AddresseeCheck::new(
                 peer_router,

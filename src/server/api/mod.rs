@@ -201,7 +201,7 @@ impl Services {
             node: node.clone(),
             auth: handler!(AuthHandler {
                 responder, readiness, store, proposer, token_keys, authorizer;
-                passwords: Passwords::new(&node.name),
+                passwords: Passwords::new(&node.name, store.executor()),
             }),
             backups: handler!(BackupHandler {
                 responder, readiness, store, proposer, readers;

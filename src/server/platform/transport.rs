@@ -22,6 +22,8 @@ static UNIX_CLIENTS: AtomicU16 = AtomicU16::new(1);
 pub trait SimulatedNetwork: Send + Sync {
     /// Listens at `addr`.
     fn bind(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Accept>>>;
+    /// Returns the name that each client has, as if from a certificate.
+    fn certificate_name(&self) -> &'static str;
 }
 
 /// Accepts connections of a simulated network.
@@ -51,6 +53,11 @@ impl Transport {
     pub fn simulated(dialer: Dialer, ports: Arc<dyn SimulatedNetwork>) -> Transport {
         let ports = Some(ports);
         Transport { dialer, ports }
+    }
+
+    /// Returns [`SimulatedNetwork::certificate_name`]. It is empty in a real network.
+    pub fn simulated_certificate_name(&self) -> &'static str {
+        self.ports.as_ref().map_or("", |ports| ports.certificate_name())
     }
 
     /// Listens on `addr` (`host:port` or `unix:path`). If the host has several addresses, listens on each one

@@ -41,6 +41,8 @@ pub struct PortServer {
     pub tls: Option<TlsAcceptor>,
     /// Whether the name in a client certificate identifies no user.
     pub ignores_certificate_names: bool,
+    /// The name of clients without TLS. Empty, except in a simulation.
+    pub simulated_certificate_name: &'static str,
     /// Counts the memory of its connections.
     pub accountant: Arc<Accountant>,
     /// Serves its requests.
@@ -147,7 +149,7 @@ impl PortServer {
         tasks: &mut JoinSet<()>,
     ) -> Option<(Box<dyn Io>, String)> {
         if mode == TlsMode::Off {
-            return Some((stream, String::new()));
+            return Some((stream, self.simulated_certificate_name.to_owned()));
         }
         let tls = self.tls.as_ref()?;
         if mode == TlsMode::Optional {

@@ -128,7 +128,9 @@ impl Chooser<'_> {
         let left = keys_left.checked_sub(keys);
         self.keys_left = left.ok_or(Refusal::TooManyKeys)?;
         if let Some(values) = &compare.values {
-            if (values.keys, values.mod_revision) != (keys, mod_revision) {
+            if (values.keys, values.mod_revision) != (keys, mod_revision)
+                && !planted!("compared-value-outdated")
+            {
                 return Err(Refusal::Conflict.into());
             }
             return Ok(values.holds);

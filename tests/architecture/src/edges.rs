@@ -31,7 +31,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("nezha-jepsen", "checker status support client api transport"),
     (
         "nezha-sim",
-        "nezha jepsen checker store vlog support client api transport",
+        "nezha jepsen checker raft store vlog support client api transport",
     ),
     ("nezha-architecture", ""),
     ("nezha-fuzz", "etcd-snapshot gc vlog api"),

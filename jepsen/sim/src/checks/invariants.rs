@@ -18,6 +18,7 @@ use rand::rngs::StdRng;
 
 use crate::checks::model::{KeyState, Model};
 use crate::checks::past;
+use crate::checks::user_model::Users;
 use crate::env::host::{CACHE_BYTES, Running};
 
 /// Bytes that the entry cache may hold above its limit because they are not durable yet: writes of the
@@ -252,7 +253,7 @@ impl Invariants {
         seen.applied = applied.index;
     }
 
-    /// R1, R9, R13: a random row equals that of the model.
+    /// R1, R9, R13, R26: the users and a random row equal those of the model.
     fn row(&mut self, subject: &Subject<'_>, violations: &mut Violations<'_>) {
         let store = &subject.running.store;
         let super_version = store.super_version();
@@ -261,6 +262,10 @@ impl Invariants {
         if applied != self.model.applied() {
             return;
         }
+        let (users, expected) = (Users::of(store), self.model.users_at(applied));
+        violations.unless(users == *expected, || {
+            format!("R26: {users:?} instead of {expected:?} at applied index {applied}")
+        });
         let rows = self.model.rows();
         violations.unless(state.keys == rows.len() as u64, || {
             format!(

@@ -8,9 +8,11 @@ use nezha_api::etcd::compare::{CompareResult, TargetUnion};
 use nezha_api::log::operation::Operation;
 use nezha_api::log::request::Request;
 use nezha_api::log::{Compare, Txn};
-use nezha_store::command::decode_request;
+use nezha_store::command::{Author, decode_request};
 use nezha_store::index::IndexEntry;
 use nezha_vlog::{Command, LogId, Payload, Record};
+
+use super::user_model::Users;
 
 /// Value and metadata of a key, as clients see them.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,6 +58,8 @@ pub struct Model {
     versions: BTreeMap<Bytes, BTreeMap<u64, Option<KeyState>>>,
     /// Log index of the grant of each lease.
     leases: BTreeMap<i64, u64>,
+    /// Users and roles after each of their changes, by log index.
+    users: BTreeMap<u64, Users>,
     /// Number of entries that have changed keys.
     changes: u64,
     /// Ids of the applied entries, from index 1.
@@ -100,6 +104,12 @@ impl Model {
         })
     }
 
+    /// Users and roles after the entry at `index`.
+    pub fn users_at(&self, index: u64) -> &Users {
+        let last = self.users.range(..=index).next_back();
+        last.map_or(Users::NONE, |(_, users)| users)
+    }
+
     /// Applies the next entry.
     pub fn apply(&mut self, id: LogId, payload: &Payload) {
         assert_eq!(id.index, self.applied() + 1, "entries must be applied in order");
@@ -129,12 +139,17 @@ impl Model {
 
     fn request(&mut self, command: &Command, log_index: u64) {
         let decoded = decode_request(&Bytes::copy_from_slice(command.request()), log_index);
-        match decoded.expect("a member has applied the request").1 {
+        let (header, request) = decoded.expect("a member has applied the request");
+        let users = self.users_at(log_index);
+        // The requests of other users change nothing: they only delete an absent key.
+        if !users.has_all_permissions(Author::from(&header).caller) {
+            return;
+        }
+        match request {
             Request::Txn(txn) => {
                 let values: Vec<Record> = command.records().collect();
                 let mut steps = Vec::new();
-                self.choose(&txn, &mut steps);
-                if self.is_refused(&steps, &values) {
+                if self.choose(&txn, &mut steps).is_none() || self.is_refused(&steps, &values) {
                     return;
                 }
                 self.changes += 1;
@@ -167,34 +182,51 @@ impl Model {
                     self.changes -= u64::from(!self.delete(|_, row| row.lease == revoke.id));
                 }
             }
-            Request::LeaseCheckpoint(_) | Request::RaiseFeatureLevel(_) => {}
+            Request::Auth(auth) => {
+                let mut users = users.clone();
+                users.apply(auth.change.expect("a change is set"));
+                self.users.insert(log_index, users);
+            }
+            Request::LeaseCheckpoint(_) | Request::RaiseFeatureLevel(_) | Request::Backup(_) => {}
             // The model keeps all versions.
             Request::ClockMs(_)
             | Request::SetHistoryLimit(_)
             | Request::Compact(_)
             | Request::TrimHistory(_) => {}
             Request::Alarm(_) => unreachable!("simulated clients do not change alarms"),
-            Request::Auth(_) => unreachable!("simulated clients do not change users"),
-            Request::Backup(_) | Request::ForceRevision(_) => unreachable!("simulations have no backups"),
+            Request::ForceRevision(_) => unreachable!("a restored store does not run in the simulation"),
             Request::Import(_) => unreachable!("simulations have no imports"),
         }
     }
 
-    /// Adds the operations that run to `steps`.
-    fn choose(&self, txn: &Txn, steps: &mut Vec<Operation>) {
-        let holds = txn.compare.iter().all(|compare| self.holds(compare));
+    /// Adds the operations that run to `steps`. Returns `None` if a compared value is outdated.
+    fn choose(&self, txn: &Txn, steps: &mut Vec<Operation>) -> Option<()> {
+        let mut holds = true;
+        for compare in &txn.compare {
+            holds = holds && self.holds(compare)?;
+        }
         for operation in if holds { &txn.success } else { &txn.failure } {
             match &operation.operation {
-                Some(Operation::Txn(nested)) => self.choose(nested, steps),
+                Some(Operation::Txn(nested)) => self.choose(nested, steps)?,
                 Some(other) => steps.push(other.clone()),
                 None => {}
             }
         }
+        Some(())
     }
 
-    /// Whether a comparison holds. The simulation compares only numbers.
-    fn holds(&self, compare: &Compare) -> bool {
-        let compare = compare.compare.as_ref().expect("a comparison is set");
+    /// Whether a comparison holds. For a value, the log has only the result of the leader, which the checkers
+    /// verify. It is outdated (`None`) if the key has changed since.
+    fn holds(&self, logged: &Compare) -> Option<bool> {
+        let compare = logged.compare.as_ref().expect("a comparison is set");
+        if let Some(values) = &logged.values {
+            assert!(
+                compare.range_end.is_empty(),
+                "simulated clients compare single values"
+            );
+            let revision = self.rows.get(&compare.key).map_or(0, |row| row.mod_revision);
+            return (revision == values.mod_revision).then_some(values.holds);
+        }
         let numbers = |row: Option<&KeyState>| -> (i64, i64) {
             match compare.target_union {
                 Some(TargetUnion::Version(wanted)) => {
@@ -224,9 +256,9 @@ impl Model {
             .filter(|(key, _)| is_selected(key, &compare.key, &compare.range_end))
             .peekable();
         if selected.peek().is_none() {
-            return row_holds(None);
+            return Some(row_holds(None));
         }
-        selected.all(|(_, row)| row_holds(Some(row)))
+        Some(selected.all(|(_, row)| row_holds(Some(row))))
     }
 
     fn is_refused(&self, steps: &[Operation], values: &[Record]) -> bool {

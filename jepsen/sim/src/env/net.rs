@@ -10,6 +10,7 @@ use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use nezha::internals::{Accept, Accepted, Io, SimulatedNetwork, Transport};
 use nezha_client::Dialer;
+use nezha_store::system::auth::ROOT;
 use nezha_transport::Dial;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -89,6 +90,10 @@ impl Accept for Accepting {
 }
 
 impl SimulatedNetwork for Turmoil {
+    fn certificate_name(&self) -> &'static str {
+        ROOT
+    }
+
     fn bind(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn Accept>>> {
         async move {
             let listener = TcpListener::bind(addr).await?;

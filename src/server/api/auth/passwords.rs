@@ -18,6 +18,7 @@ use lru::LruCache;
 use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::AuthenticateRequest;
 use nezha_api::log::Secret;
+use nezha_store::Executor;
 use nezha_store::system::auth::{COST_MAX, NAME_BYTES_MAX};
 use nezha_store::txn::AuthError;
 use tokio::sync::Semaphore;
@@ -50,6 +51,7 @@ type Digest = [u8; 32];
 
 pub struct Passwords {
     node: String,
+    executor: Executor,
     connections: KeyedMutex<ClientId>,
     names: KeyedMutex<String>,
     /// By host, and by whether the login counts as a guess.
@@ -100,10 +102,11 @@ fn is_correct(password: &str, hash: &Secret) -> bool {
 }
 
 impl Passwords {
-    pub fn new(node: &str) -> Self {
+    pub fn new(node: &str, executor: &Executor) -> Self {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         Self {
             node: node.to_owned(),
+            executor: executor.clone(),
             connections: KeyedMutex::default(),
             names: KeyedMutex::default(),
             hosts: KeyedMutex::default(),
@@ -221,7 +224,7 @@ impl Passwords {
             self.wait(until, self.threads.clone().acquire_owned()).await?,
         );
         // The thread holds the slots, because it continues if the client disconnects.
-        let done = tokio::task::spawn_blocking(move || (work(), slots).0).await;
+        let done = self.executor.spawn_blocking(move || (work(), slots).0).await;
         done.map_err(|_| errors::stopping(&self.node))
     }
 

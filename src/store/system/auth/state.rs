@@ -155,7 +155,8 @@ impl AuthState {
             return Err(AuthError::UserRequired);
         }
         let user = &self.users[self.name(caller).ok_or(AuthError::InvalidToken)?];
-        if (1..user.password_revision.max(self.settings.enabled_revision)).contains(&caller.login_revision) {
+        let oldest_login = user.password_revision.max(self.settings.enabled_revision);
+        if (1..oldest_login).contains(&caller.login_revision) && !planted!("token-outlives-password") {
             return Err(AuthError::InvalidToken);
         }
         Ok(user)
