@@ -246,6 +246,15 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
         self.start_all(&[]);
     }
 
+    /// Stops a member gracefully, and starts it again. Call it after [`Executor::heal`].
+    pub fn restart(&mut self, member: usize) -> Result<()> {
+        self.log(&format!("restarting {}", self.name(member)));
+        if let Some(exit) = self.cluster.terminate(member)? {
+            self.stop_failed(member, &exit);
+        }
+        self.cluster.start(member)
+    }
+
     /// Restarts members whose processes have exited, and records the exits. Also used after
     /// [`Executor::heal`].
     pub fn restart_exited(&mut self) {

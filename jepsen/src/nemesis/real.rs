@@ -46,6 +46,11 @@ impl LocalCluster {
     pub fn cluster(&self) -> &IsolatedCluster {
         &self.cluster
     }
+
+    /// Lets a member run the kvd of the cluster's [`Spec`](crate::cluster::Spec) from its next start on.
+    pub fn upgrade(&mut self, member: usize) -> Result<()> {
+        self.cluster.install(member, &self.cluster.spec().kvd.clone())
+    }
 }
 
 fn both_members(from: Side, to: Side) -> Result<(usize, usize)> {

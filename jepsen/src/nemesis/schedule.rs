@@ -198,6 +198,21 @@ impl Schedule {
         }
         Schedule { seed, faults }
     }
+
+    /// Returns the faults that start within `duration` after `start`, as a schedule of this duration.
+    pub fn part(&self, start: Duration, duration: Duration) -> Schedule {
+        let shift = |fault: &PlannedFault| {
+            let at = fault.at.checked_sub(start).filter(|at| *at < duration)?;
+            let duration = fault.duration.min(duration - at);
+            Some(PlannedFault {
+                at,
+                duration,
+                ..fault.clone()
+            })
+        };
+        let (seed, faults) = (self.seed, self.faults.iter().filter_map(shift).collect());
+        Schedule { seed, faults }
+    }
 }
 
 /// Draws the time to the next fault. Faults of one or two kinds do not overlap.

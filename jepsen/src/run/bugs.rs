@@ -244,6 +244,7 @@ impl Recipe {
             clients: 24,
             watchers,
             kvd: Some(kvd.to_owned()),
+            upgrade_from: None,
             kvd_option,
             kvd_env: if planted {
                 vec![format!("NEZHA_PLANTED_BUG={}", self.bug)]

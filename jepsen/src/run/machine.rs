@@ -33,7 +33,7 @@ fn memory() -> String {
     total.map_or_else(|| "unknown".to_owned(), |total| total.trim().to_owned())
 }
 
-/// Version that the member at `endpoint` reports.
+/// Version and feature level that the member at `endpoint` reports.
 pub fn version_of(runtime: &Handle, endpoint: &str) -> String {
     let asked = async {
         let options = ClientOptions {
@@ -46,7 +46,10 @@ pub fn version_of(runtime: &Handle, endpoint: &str) -> String {
         client.status(endpoint).await
     };
     match runtime.block_on(asked) {
-        Ok((_, status)) => format!("kvd {}", status.version),
+        Ok((_, status)) => format!(
+            "kvd {}, feature level {} of {}",
+            status.version, status.feature_level, status.feature_level_max
+        ),
         Err(_) => "kvd, unknown version".to_owned(),
     }
 }

@@ -114,6 +114,9 @@ fn play(context: &RunContext<'_>, dir: &Path) -> Result<PhaseResults> {
         env,
         disk_mib: options.disk_mib,
     })?;
+    if let Some(old) = &options.upgrade_from {
+        (0..options.nodes).try_for_each(|member| cluster.install(member, old))?;
+    }
     cluster.start_all()?;
     cluster
         .wait_serving(START_TIMEOUT)
@@ -127,7 +130,6 @@ fn play(context: &RunContext<'_>, dir: &Path) -> Result<PhaseResults> {
             cluster.network().enter()?;
             let runtime = runtime()?;
             let endpoints = cluster.endpoints();
-            let version = machine::version_of(runtime.handle(), &endpoints[0]);
             let api = || ApiClient::new(runtime.handle().clone(), &endpoints);
             let (own, mut results) = stage::play(
                 context,
@@ -136,7 +138,6 @@ fn play(context: &RunContext<'_>, dir: &Path) -> Result<PhaseResults> {
                 api()?,
                 &api()?,
             )?;
-            results.version = version;
             find_unexplained_corruption(own.cluster(), &mut results)?;
             if let Some(backup) = backup
                 && let Err(error) = backup.check(&context.recorder.history(), context.seed, &mut results)
@@ -188,10 +189,11 @@ fn conclude(
     let requirements = validity::requirements(&history, &context.schedule, &results.done, results.calm_until);
     let failovers = failover::of(&history);
     let mut harness_failures = results.harness_failures;
+    let version = results.versions.join(", then ");
     let run = report::Run {
         seed: context.seed,
         command: context.options.command(context.seed),
-        version: results.version,
+        version: version.clone(),
         started_unix_ms,
         machine: machine::facts(),
         options: facts(context.options, context.seed),
@@ -228,6 +230,7 @@ fn conclude(
         .iter()
         .map(|(kind, count)| format!("{kind} {count}"))
         .collect();
+    lines.push(version);
     lines.push(format!("faults: {}", faults.join(", ")));
     lines.extend(
         report

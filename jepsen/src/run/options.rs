@@ -52,6 +52,9 @@ pub struct Options {
     /// kvd binary, with kvctl in the same directory [default: kvd in the directory of this program]
     #[arg(long, value_name = "PATH")]
     pub kvd: Option<PathBuf>,
+    /// Start the members with this older kvd, and upgrade one after the other during the faults
+    #[arg(long, value_name = "PATH")]
+    pub upgrade_from: Option<PathBuf>,
     /// Options of every member; replaces the defaults, which make segments small and snapshots frequent. The
     /// seed chooses the missing options for the history and for watches
     #[arg(long, value_name = "OPTION", allow_hyphen_values = true, default_values = SNAPSHOTS)]
@@ -168,6 +171,11 @@ impl Options {
         }
         words.push(format!("--nodes {} --disk-mib {}", self.nodes, self.disk_mib));
         words.extend(self.kvd.iter().map(|kvd| format!("--kvd {}", kvd.display())));
+        words.extend(
+            self.upgrade_from
+                .iter()
+                .map(|old| format!("--upgrade-from {}", old.display())),
+        );
         words.extend(self.tls.then(|| "--tls".to_owned()));
         words.extend(
             self.kvd_option

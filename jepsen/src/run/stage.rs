@@ -12,12 +12,13 @@ use tokio::runtime::Handle;
 use super::converge::{self, BOUND};
 use super::finals;
 use super::load::{self, Load};
+use super::machine::version_of;
 use super::options::Options;
 use super::progress::Console;
 use super::replicas::{self, ReplicaVerdict};
 use super::watchers::Watchers;
 use crate::cluster::tls;
-use crate::nemesis::{Api, Executor, Schedule, TargetCluster};
+use crate::nemesis::{ApiClient, Executor, LocalCluster, Schedule, TargetCluster};
 use crate::workload::{Recorder, Workload};
 
 /// Load without faults at the start.
@@ -58,21 +59,22 @@ pub struct PhaseResults {
     pub restored: Option<String>,
     /// Names of the members at the start.
     pub members: Vec<String>,
-    /// Tested version.
-    pub version: String,
+    /// The version at the start, then each different version at the end.
+    pub versions: Vec<String>,
 }
 
 /// Runs all phases. Returns the cluster and the results.
-pub fn play<V: TargetCluster, A: Api>(
+pub fn play(
     context: &RunContext<'_>,
     runtime: &Handle,
-    cluster: V,
-    api: A,
-    asking: &A,
-) -> Result<(V, PhaseResults)> {
+    cluster: LocalCluster,
+    api: ApiClient,
+    asking: &ApiClient,
+) -> Result<(LocalCluster, PhaseResults)> {
     let (recorder, console) = (&context.recorder, &context.console);
     let mut results = PhaseResults {
         members: cluster.names(),
+        versions: vec![version_of(runtime, &cluster.endpoints()[0])],
         ..PhaseResults::default()
     };
     let plan = load::Plan {
@@ -97,7 +99,11 @@ pub fn play<V: TargetCluster, A: Api>(
     std::thread::sleep(FAULT_FREE_START);
     results.calm_until = recorder.now();
     let duration = Duration::from_secs(context.options.seconds);
-    nemesis.run(&context.schedule, duration, &AtomicBool::new(false));
+    if context.options.upgrade_from.is_some() {
+        run_upgrade(&mut nemesis, &context.schedule, duration)?;
+    } else {
+        nemesis.run(&context.schedule, duration, &AtomicBool::new(false));
+    }
     console.say("repairing all faults");
     nemesis.heal();
     nemesis.inject_missing(&context.schedule);
@@ -136,6 +142,9 @@ pub fn play<V: TargetCluster, A: Api>(
         .map(|member| (names[*member].clone(), endpoints[*member].clone()))
         .collect();
     if converged.silent.is_empty() {
+        let versions = members.iter().map(|(_, endpoint)| version_of(runtime, endpoint));
+        results.versions.extend(versions);
+        results.versions.dedup();
         console.say("final reads");
         let unanswered = runtime.block_on(finals::read(
             recorder,
@@ -161,6 +170,28 @@ pub fn play<V: TargetCluster, A: Api>(
     results.skipped = told.skipped;
     results.done = told.done;
     Ok((cluster, results))
+}
+
+/// Runs `schedule` in one part for each member, and a last one in which the cluster raises its feature level.
+/// A member is upgraded if a fault restarts it during its part, and else at the end of this part.
+fn run_upgrade(
+    nemesis: &mut Executor<LocalCluster, ApiClient>,
+    schedule: &Schedule,
+    duration: Duration,
+) -> Result<()> {
+    let members = nemesis.members().to_vec();
+    let (length, never) = (duration / (members.len() as u32 + 1), AtomicBool::new(false));
+    for (part, member) in (0..).zip(members) {
+        nemesis.cluster().upgrade(member)?;
+        nemesis.run(&schedule.part(length * part, length), length, &never);
+        nemesis.heal();
+        // A fault may have replaced it by a new member, which has the new version.
+        if nemesis.members().contains(&member) {
+            nemesis.restart(member)?;
+        }
+    }
+    nemesis.run(&schedule.part(duration - length, length), length, &never);
+    Ok(())
 }
 
 pub(super) fn finding(check: &str, text: String) -> Finding {

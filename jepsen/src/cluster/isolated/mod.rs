@@ -12,7 +12,7 @@ mod faults;
 mod membership;
 
 use std::os::unix::process::ExitStatusExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
@@ -216,6 +216,12 @@ impl IsolatedCluster {
         (member.full, member.bytes_per_second) = (false, None);
         let name = member.next_disk(i);
         member.disk = Some(Disk::Working(LoopDisk::new(&root, &name, mib)?));
+        Ok(())
+    }
+
+    /// Sets the kvd that a member runs from its next start on.
+    pub fn install(&mut self, i: usize, kvd: &Path) -> Result<()> {
+        kvd.clone_into(&mut self.member_mut(i)?.node.program);
         Ok(())
     }
 
