@@ -37,7 +37,7 @@ TEST := tests/run.py $(if $(ONLY),--only "$(ONLY)") $(if $(PICK),--pick "$(PICK)
 # The programs that deploy/setup/deps.sh has installed for a user without root.
 export PATH := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/nezha/debian/bin:$(PATH)
 
-.PHONY: help run up down restore check test test-systems test-all verify fix build package package-test tools jepsen jepsen-bugs sim sim-bugs fuzz bench bench-short paper paper-short scale report \
+.PHONY: help run up down restore check test test-systems test-all coverage verify fix build package package-test tools jepsen jepsen-bugs sim sim-bugs fuzz bench bench-short paper paper-short scale report \
     deps-build deps-package deps-lint deps-test deps-bench deps-paper
 
 help:
@@ -50,6 +50,7 @@ help:
 	@echo "make test         test the product as far as this machine allows, with some of the long tests; ONLY=process,unit selects sections"
 	@echo "make test-systems test with Kubernetes, PostgreSQL, Prometheus, a browser, etcd's own tests and the package"
 	@echo "make test-all     run all tests with the programs as they ship (takes hours; continues after an interruption)"
+	@echo "make coverage     list the lines of src/raft/, src/store/, vlog/ and gc/ that no test runs (needs conda, 45 minutes)"
 	@echo "make verify       check formatting, lints, licences and crate dependencies; changes no source file"
 	@echo "make fix          format the code, apply the fixes of clippy, and generate the option references"
 	@echo "make jepsen       inject faults into clusters for HOURS=n (1) and check the responses to clients (needs root)"
@@ -88,6 +89,11 @@ test-systems: deps-test
 test-all: deps-test
 	NEZHA_PROFILE=dist deploy/setup/build.sh
 	$(TEST) --all
+
+COVERED := unit,process,simulation,replay,faults,etcd,migration
+coverage: deps-test
+	rm -rf target/coverage
+	tests/coverage.sh --only "$(or $(ONLY),$(COVERED))"
 
 verify: deps-lint
 	tests/run.py --only verify

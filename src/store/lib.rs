@@ -31,7 +31,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
-use bytes::Bytes;
 use nezha_gc::ValueSegments;
 use nezha_vlog::fs::DiskSpace;
 use nezha_vlog::{Log, LogId, RecoveryReport, SegmentId, Writer};
@@ -39,7 +38,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::data_dir::{DataDir, io_error};
-use crate::index::{Engine, Index, IndexEntry};
+use crate::index::{Engine, Index};
 use crate::system::auth::{Auth, AuthState};
 use crate::system::{Alarms, Backups, ImportState};
 
@@ -315,11 +314,6 @@ impl Store {
     /// Returns the settings that the store was opened with.
     pub fn options(&self) -> &StoreOptions {
         &self.options
-    }
-
-    /// Reads the value of `key`. `entry` was just read from the live index. See [`SuperVersion::read`].
-    pub fn read(&self, entry: &IndexEntry, key: &[u8]) -> Result<Bytes, StoreError> {
-        self.super_version.load().read(entry, key)
     }
 
     /// Flushes the live index and returns the durable applied log id. Blocking.

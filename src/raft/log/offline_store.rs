@@ -205,6 +205,9 @@ impl OfflineStore {
 
 #[cfg(test)]
 mod tests {
+    use nezha_store::index::MapEngine;
+    use nezha_vlog::fs::CrashFs;
+
     use super::*;
 
     #[test]
@@ -216,5 +219,23 @@ mod tests {
             first + REVISION_BUMP,
             "the clock is wrong"
         );
+    }
+
+    /// The restored cluster would otherwise lack the last writes of its backup.
+    #[test]
+    fn a_replay_onto_a_full_disk_fails() {
+        let fs = CrashFs::new();
+        let data = Arc::new(DataDir::unlocked(Arc::new(fs.clone()), "/data".as_ref()).unwrap());
+        let (store, writer, _) =
+            Store::open(data, Arc::new(MapEngine::default()), StoreOptions::default()).unwrap();
+        fs.fill(0);
+        let entry = Entry {
+            log_id: LogId::new(1, 1, 0),
+            payload: Payload::Command(Command::put(b"key", &[7; 100_000]).seal(0)),
+        };
+        let error = OfflineStore::new(store, writer)
+            .replay(vec![entry], u64::MAX)
+            .unwrap_err();
+        assert!(error.is_no_space(), "{error}");
     }
 }

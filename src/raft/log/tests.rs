@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures::StreamExt;
 use nezha_seeds::{PrintSeedOnPanic, seeds};
 use nezha_vlog::fs::CrashFs;
-use openraft::storage::{RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
+use openraft::storage::{RaftLogReader, RaftLogStorage, RaftSnapshotBuilder, RaftStateMachine};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -50,4 +51,22 @@ fn a_purge_up_to_a_snapshot_survives_power_cuts() {
             assert!(purges > 0, "nothing was purged");
         });
     }
+}
+
+#[test]
+fn apply_does_not_skip_purged_entries() {
+    run(async {
+        let mut node = Storage::open(CrashFs::new(), Arc::default());
+        let done = node
+            .append((0..4).map(|index| put(1, index, b"key", b"value")).collect())
+            .await;
+        done.await.unwrap().unwrap();
+        node.store
+            .log()
+            .purge(nezha_vlog::LogId::new(1, 1, 1), Box::new(drop))
+            .unwrap();
+        let mut reader = node.log.get_log_reader().await;
+        let entries: Vec<_> = reader.entries_stream(0..4).await.collect().await;
+        assert!(matches!(entries[..], [Err(_)]), "{entries:?}");
+    });
 }

@@ -281,3 +281,37 @@ fn refusal(refused: &PeerError) -> Status {
         _ => Status::failed_precondition(refused.to_string()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use nezha_store::data_dir::DataDir;
+    use nezha_vlog::fs::CrashFs;
+
+    use super::*;
+
+    fn member(cluster_id: u64, node_id: NodeId) -> PeerIdentity {
+        let data = DataDir::unlocked(Arc::new(CrashFs::new()), "/data".as_ref()).unwrap();
+        let (name, incarnation) = (String::new(), 5);
+        let identity = Identity {
+            cluster_id,
+            node_id,
+            incarnation,
+            name,
+        };
+        let member = PeerIdentity::new(&identity, Arc::new(data.peers().unwrap()), Executor::default());
+        member.announced_to(1, 1);
+        member
+    }
+
+    /// The leader would otherwise count an acknowledgement for a member that lacks the entry.
+    #[test]
+    fn the_response_of_another_member_or_cluster_is_rejected() {
+        let leader = member(7, 1);
+        for id in [2, 3] {
+            leader.peers.record_start(id, 5, 0, 1, "").unwrap();
+        }
+        let is_from_2 = |from: PeerIdentity| leader.verify(from.respond(1, ()).metadata(), 2).is_ok();
+        assert!(is_from_2(member(7, 2)));
+        assert!(!is_from_2(member(7, 3)) && !is_from_2(member(8, 2)));
+    }
+}

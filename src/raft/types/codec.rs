@@ -347,4 +347,17 @@ mod tests {
         };
         assert!(vote_from_peer(Some(too_high)).is_err());
     }
+
+    /// The entry would be durable, but each read of its value would fail.
+    #[test]
+    fn values_of_another_log_index_are_rejected() {
+        let decode = |sealed_at| {
+            let payload = EntryPayload::Normal(vlog::Command::put(b"key", b"value").seal(sealed_at));
+            entry_from_peer(entry_to_peer(Entry {
+                log_id: id(1, 7),
+                payload,
+            }))
+        };
+        assert!(decode(7).is_ok() && decode(8).is_err());
+    }
 }

@@ -8,6 +8,7 @@ mod many_segments;
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
+use bytes::Bytes;
 use nezha_gc::plan::{GcJob, GcReason};
 use nezha_seeds::seeds;
 use nezha_vlog::fs::{CrashFs, FsOperation, InjectedError};

@@ -6,6 +6,7 @@ mod install;
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use nezha_vlog::fs::CrashFs;
 use nezha_vlog::{SegmentId, encode_record};
 use rand::rngs::StdRng;
@@ -327,4 +328,20 @@ fn corrupt_value_segment_is_reported() {
         }) => assert_eq!((named, offset), (file, at.offset)),
         other => panic!("{other:?}"),
     }
+}
+
+/// The new store may use the same id for a segment with live values.
+#[test]
+fn a_gc_job_of_a_replaced_store_deletes_nothing() {
+    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let (node, _) = old_node(&fs, &engine);
+    let (replaced, new_rows) = (node.store.super_version(), snapshot(1, 30));
+    node.store
+        .install(&stage(&node.store, &new_rows).unwrap())
+        .unwrap();
+    let segments = node.store.index().live_bytes().into_keys().collect();
+    assert!(!node.store.mark_obsolete(&replaced, segments).unwrap());
+    drop(replaced);
+    node.store.delete_obsolete_files().unwrap();
+    assert_eq!(node.rows(), new_rows);
 }

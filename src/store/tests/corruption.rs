@@ -7,6 +7,9 @@
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 
+use bytes::Bytes;
+use nezha_api::etcd::compare::CompareTarget;
+use nezha_api::etcd::{Compare, TxnRequest};
 use nezha_gc::plan::{GcJob, GcReason, LEVEL_LOG, SegmentStat};
 use nezha_vlog::SegmentId;
 use nezha_vlog::fs::CrashFs;
@@ -314,4 +317,29 @@ fn a_range_read_fetches_its_corrupt_records_in_one_round_trip() {
         assert_eq!(value, (n != 4).then(|| vec![n; VALUE_BYTES].into()));
     }
     assert_eq!(Vec::from_iter(requests.try_iter()), [20]);
+}
+
+/// With a result, the transaction could run the wrong branch on all members.
+#[test]
+fn the_comparison_of_a_corrupt_value_fails() {
+    let fs = CrashFs::new();
+    let node = filled(&fs);
+    flip(&fs, &node, &key(3));
+    let compare = vec![Compare {
+        target: CompareTarget::Value.into(),
+        key: key(3).into(),
+        ..Compare::default()
+    }];
+    let request = TxnRequest {
+        compare,
+        ..TxnRequest::default()
+    };
+    let prepared = txn::prepare(request, &node.store.super_version(), &|| false);
+    assert!(
+        matches!(
+            prepared,
+            Err(txn::PrepareError::Store(StoreError::Corruption { .. }))
+        ),
+        "{prepared:?}"
+    );
 }

@@ -7,6 +7,7 @@ use std::ops::{Bound, ControlFlow};
 use std::sync::mpsc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use nezha_api::etcd::alarm_request::AlarmAction;
 use nezha_api::etcd::{AlarmRequest, AlarmType};
 use nezha_api::log::LeaseGrant;
@@ -18,7 +19,7 @@ use rand::rngs::StdRng;
 
 use crate::gc::rewrite;
 use crate::hash::{RangeHash, StateHash};
-use crate::index::{MapEngine, ScanRange, ValueLocation};
+use crate::index::{IndexEntry, MapEngine, ScanRange, ValueLocation};
 use crate::tests::fixture::{Fixture, options};
 use crate::*;
 

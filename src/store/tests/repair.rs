@@ -5,6 +5,7 @@
 use std::ops::ControlFlow::Continue;
 use std::os::unix::fs::FileExt;
 
+use bytes::Bytes;
 use nezha_api::log::SetHistoryLimit;
 use nezha_api::log::request::Request;
 use nezha_seeds::{PrintSeedOnPanic, seeds};
@@ -16,7 +17,7 @@ use rand::{RngExt, SeedableRng};
 use super::fixture::{Fixture, RocksBelow};
 use crate::gc::tests::{inputs, job};
 use crate::gc::{Fetched, plan_repair, repair, rewrite, scrub, update_marks};
-use crate::index::{IndexError, MapEngine};
+use crate::index::{IndexEntry, IndexError, MapEngine};
 use crate::*;
 
 /// Returns the number of corrupt files.
@@ -155,6 +156,25 @@ fn flipped_bits_of_an_open_index_are_found() {
     assert!(tables > 0, "the index has no table file");
     assert!(missed.is_empty(), "{missed:#?}");
     verify().unwrap();
+}
+
+/// RocksDB would open without an error, but without keys whose log entries may be purged.
+#[test]
+fn a_manifest_that_has_lost_a_flush_is_found() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Fixture::open(Arc::new(CrashFs::new()), Arc::new(RocksBelow(dir.path().into()))).unwrap();
+    let index = dir.path().join("data/store-1/index");
+    let manifest = index.join(std::fs::read_to_string(index.join("CURRENT")).unwrap().trim());
+    let before = std::fs::read(&manifest).unwrap();
+    node.put(b"key", b"value");
+    node.apply();
+    node.store.flush().unwrap();
+    std::fs::write(&manifest, before).unwrap();
+    let error = node.store.index().verify(&mut |_| {}).unwrap_err();
+    assert!(
+        error.to_string().contains("the manifest lacks a flush"),
+        "{error}"
+    );
 }
 
 #[test]

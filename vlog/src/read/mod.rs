@@ -335,3 +335,35 @@ fn check_consecutive(ids: impl Iterator<Item = LogId>, start: u64) {
         expected = Some(id.index + 1);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::Options;
+    use crate::fs::CrashFs;
+
+    /// Another thread may truncate or purge the log between two chunks of a read.
+    #[test]
+    fn a_read_does_not_continue_in_a_changed_log() {
+        let (log, _writer, _) =
+            Log::open(Arc::new(CrashFs::new()), "/log".as_ref(), Options::default()).unwrap();
+        let id = |term, index| LogId::new(term, 1, index);
+        let append = |term, indexes: Range<u64>| {
+            let entries = indexes.map(|index| Entry {
+                log_id: id(term, index),
+                payload: Payload::Blank,
+            });
+            log.append(entries.collect(), Box::new(drop)).unwrap();
+        };
+        let continues_after = |last: LogId| log.locate(last.index + 1..9, Some(last), u64::MAX).is_some();
+        append(1, 1..9);
+        assert!(continues_after(id(1, 4)));
+        log.truncate_after(Some(2), Box::new(drop)).unwrap();
+        append(2, 3..9);
+        assert!(!continues_after(id(1, 4)) && continues_after(id(2, 4)));
+        log.purge(id(2, 6), Box::new(drop)).unwrap();
+        assert!(!continues_after(id(2, 4)) && continues_after(id(2, 7)));
+    }
+}

@@ -197,3 +197,18 @@ fn entry_metas_counts_the_memory_of_requests() {
     drain(&mut writer);
     assert_eq!(log.entries_without_values(1..9, 8).unwrap().len(), 3);
 }
+
+/// Recovery would report such an entry as corrupt.
+#[test]
+fn an_entry_above_the_limit_of_the_format_is_refused() {
+    let (log, mut writer, _) =
+        Log::open(Arc::new(CrashFs::new()), Path::new("/log"), Options::default()).unwrap();
+    let large = Entry {
+        log_id: LogId::new(1, 1, 2),
+        payload: Payload::Membership(vec![0; format::BODY_LEN_MAX as usize + 1].into()),
+    };
+    let refused = log.append(vec![entry(1, 1, b"small"), large], no_callback());
+    assert!(matches!(refused, Err(Error::TooLarge { .. })), "{refused:?}");
+    drain(&mut writer);
+    assert_eq!(log.last_log_id(), None);
+}

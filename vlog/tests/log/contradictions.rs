@@ -127,3 +127,33 @@ fn reads_reject_an_offset_table_that_points_to_other_entries() {
         }
     }
 }
+
+/// The lost segment may have had acknowledged entries.
+#[test]
+fn an_empty_newest_segment_does_not_hide_a_lost_one() {
+    let fs = disk([put_entry(1, 1, b"key", b"value")]);
+    fs::Fs::remove(&fs, &segment_path(Path::new(DIR), FIRST)).unwrap();
+    fs.put(&segment_path(Path::new(DIR), SegmentId::new(2)), &[]);
+    assert_eq!(
+        open(&fs).unwrap_err().recovery_case(),
+        Some(RecoveryCase::MissingSegment)
+    );
+}
+
+/// Recovery would otherwise replace the entries and the vote by those of another log.
+#[test]
+fn recovery_rejects_a_segment_that_does_not_follow_the_existing_one() {
+    let fs = disk((1..=6).map(|index| put_entry(1, index, b"key", &[7; 850])));
+    let header = SegmentHeader {
+        segment: SegmentId::new(2),
+        previous: None,
+        hard_state: HardState::default(),
+        salt: 0,
+    };
+    fs.put(&segment_path(Path::new(DIR), header.segment), &header.encode());
+    let error = open(&fs).unwrap_err();
+    assert!(
+        error.to_string().contains("id of the previous segment"),
+        "{error}"
+    );
+}

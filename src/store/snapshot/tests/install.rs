@@ -4,6 +4,7 @@
 use std::error::Error;
 use std::io::{BufWriter, Seek, Write};
 
+use bytes::Bytes;
 use nezha_api::etcd::alarm_request::AlarmAction;
 use nezha_api::etcd::{AlarmRequest, AlarmType};
 use nezha_api::log::request::Request;
@@ -210,17 +211,28 @@ fn a_huge_frame_is_refused_before_it_is_buffered() {
     assert!(error.contains("frame too large"), "{error}");
 }
 
-#[test]
-fn a_key_without_its_lease_is_refused() {
+/// Returns a snapshot with valid checksums that lacks some items.
+fn without(is_omitted: fn(&Item) -> bool) -> Vec<u8> {
     let (complete, mut bytes) = (exported(), Vec::new());
     let (mut input, mut reader) = (&complete[..], crate::snapshot::format::SnapshotFrames::default());
     let mut frames = FrameWriter::start(&mut bytes).unwrap();
     while let Some((item, record)) = reader.read(&mut input).unwrap() {
-        if !matches!(item, Item::Row(_) | Item::End(())) {
+        if !is_omitted(&item) && !matches!(item, Item::End(())) {
             frames.write(&item, &record).unwrap();
         }
     }
     frames.finish().unwrap();
-    let error = refusal(&bytes);
+    bytes
+}
+
+#[test]
+fn a_key_without_its_lease_is_refused() {
+    let error = refusal(&without(|item| matches!(item, Item::Row(_))));
     assert!(error.contains("missing in its lease"), "{error}");
+}
+
+#[test]
+fn a_snapshot_that_lacks_its_history_is_refused() {
+    let error = refusal(&without(|item| matches!(item, Item::Change(_))));
+    assert!(error.contains("but the sender has"), "{error}");
 }

@@ -15,6 +15,7 @@ use super::ports::{StepEngine, StepFs};
 use super::recorder::{Counts, Crash, Phase, Recorder};
 use crate::gc::tests::{inputs, job, verified_rows};
 use crate::gc::{Fetched, rewrite};
+use crate::index::IndexEntry;
 use crate::index::MapEngine;
 use crate::tests::fixture::{Fixture, root};
 use crate::tests::model::{KeyWrite, Rows};
