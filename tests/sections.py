@@ -87,6 +87,7 @@ BUILDS = [
 ]
 PROGRAMS_AND_TESTS = ("programs", "tests")
 HARNESS = [machine.NAMESPACES, machine.MOUNTS, machine.TRACING, machine.CGROUPS]
+UPGRADE_FAULTS = "kill,pause,restart,kill-at-call,kill-at-install,burst,power-cut,partition,client-cut,loss,delay,api"
 PATRONI = [machine.POSTGRESQL, machine.NAMESPACES]
 CONTROL_PLANE = [machine.KUBERNETES, machine.OPENSSL]
 
@@ -198,9 +199,19 @@ def migration(job):
         yield pytest(tests, machine.ETCD, machine.ETCDCTL)
 
 
+def check_upgrade(output):
+    # The harness lists the version at the start, and then each different one at the end.
+    version = subprocess.check_output([PROGRAMS / "kvd", "--version"], text=True).split()[1]
+    upgraded = rf"(?m)^(kvd \S+, feature level \d+ of \d+, then )?kvd {re.escape(version)}, feature level (\d+) of \2$"
+    assert re.search(upgraded, output), "the cluster has not completed the upgrade"
+
+
 def upgrade(job):
     yield Task("tests/e2e/releases/build.sh", [machine.RELEASE], "release", after=(), locks=["cargo"], slots=0)
     yield pytest("releases/test_upgrade.py", after=[*PROGRAMS_AND_TESTS, "release"], slots=2)
+    programs = f"--kvd {PROGRAMS}/kvd --upgrade-from $(tests/e2e/releases/build.sh)/kvd"
+    command = f"target/debug/nezha-jepsen run --quiet --tls {programs} --dir target/jepsen --seconds 240 --only {UPGRADE_FAULTS}"
+    yield Task(command, HARNESS, "nezha-jepsen upgrade", [*PROGRAMS_AND_TESTS, "release"], slots=4, check=check_upgrade)
 
 
 def client(job):
@@ -210,7 +221,6 @@ def client(job):
 
 def docs(job):
     yield guide("security", machine.ISOLATION)
-    yield guide("recovery", machine.ISOLATION)
     # It calls `make run`.
     yield guide("local", locks=["cargo"])
     yield guide("containers", machine.DOCKER, locks=["docker"])
@@ -296,7 +306,7 @@ SYSTEMS = {
     "postgresql": Section("PostgreSQL with Patroni fails over on Nezha", postgresql, "postgresql"),
     "kubernetes": Section("a Kubernetes control plane stores its state in Nezha", kubernetes, "kubernetes"),
     "pods": Section("Nezha runs as pods on a real Kubernetes node", pods, "kubernetes seaweedfs", shards=2),
-    "package": Section("the Debian package on three machines with systemd; workflows", package, "package actionlint"),
+    "package": Section("the Debian package and all recoveries on three machines with systemd; workflows", package, "package actionlint"),
 }
-ONLY_COMPLETE = {"upgrade": Section("a cluster of the last release and this build, under load", upgrade, "clang")}
+ONLY_COMPLETE = {"upgrade": Section("a cluster of the last release and this build, under load and faults", upgrade, "clang")}
 SECTIONS = ONLY_BUILDS | PRODUCT | SYSTEMS | ONLY_COMPLETE

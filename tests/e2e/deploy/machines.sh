@@ -29,7 +29,7 @@ up() { # name, file...
 FROM $base
 RUN echo force-unsafe-io >/etc/dpkg/dpkg.cfg.d/test && echo 'APT::Install-Recommends "false";' >/etc/apt/apt.conf.d/test && \
     apt-get update -o Acquire::Languages=none && \
-    apt-get install -y systemd openssh-server && \
+    apt-get install -y systemd openssh-server openssl && \
     ssh-keygen -q -t ed25519 -N '' -f ~/.ssh/id_ed25519 && cp ~/.ssh/id_ed25519.pub ~/.ssh/authorized_keys && \
     sed 's/^/n1,n2,n3 /' /etc/ssh/ssh_host_ed25519_key.pub >~/.ssh/known_hosts && \
     apt-get install -y --download-only etcd-server etcd-client && \

@@ -1,10 +1,11 @@
 """Tests the files that deploy/package/build.sh has written into NEZHA_PACKAGE_DIR, on three fresh Debian machines with systemd.
 
 The test runs all commands of docs/operating/production.md and upgrades.md. A comment in the first line of each block
-names its machines.
+names its machines. It also runs the procedures of recovery.md, one after the other.
 Then Debian's unit of etcd runs kvd, as docs/operating/install.md describes. The tests continue on the same machines.
 """
 
+import json
 import os
 import pathlib
 import re
@@ -15,7 +16,7 @@ import pytest
 
 from clusters import ROOT, wait_for
 from e2e.deploy.docker import docker
-from e2e.docs.blocks import blocks
+from e2e.docs.blocks import blocks, sections_of
 from e2e.support import expect, on_failure, output, run
 
 MACHINES = ROOT / "tests/e2e/deploy/machines.sh"
@@ -24,7 +25,10 @@ HOSTS = ["n1", "n2", "n3"]
 # Time limit of each command and of each wait, in seconds.
 STEP_TIMEOUT = 300
 PAGE = [body for name in ("production", "upgrades") for _, body, _ in blocks((ROOT / f"docs/operating/{name}.md").read_text())]
-INSTALL, CERTIFICATES, CONFIGURE, USERS, BACKUP, RESTORE, RESTART = PAGE
+INSTALL, CERTIFICATES, CONFIGURE, USERS, BACKUP, RESTART = PAGE
+# The blocks of each section of recovery.md, and the sections that have run.
+RECOVERY = {name.partition("#")[2]: [body for _, body, _ in blocks(text)] for name, text in sections_of("docs/operating/recovery.md").items()}
+RECOVERED = set()
 REPLACE_ETCD, RESTORE_ETCD = (body for _, body, _ in blocks((ROOT / "docs/operating/install.md").read_text()))
 ETCD_DEFAULTS = """
 ETCD_LISTEN_PEER_URLS="http://0.0.0.0:2380"
@@ -153,25 +157,108 @@ def test_three_members():
     for block in (CERTIFICATES, CONFIGURE, USERS):
         follow(block)
     # A renewal keeps the CA, and the members can still read their files.
-    shell("n1", f"cp certs/ca.pem .; {CERTIFICATES} cmp ca.pem /etc/nezha/tls/ca.pem; rm certs/ca-key.pem")
-    everywhere("""echo 'initial-cluster-state = "existing"' >>/etc/nezha/kvd.toml""")
+    shell("n1", f"cp certs/ca.pem .; {CERTIFICATES} cmp ca.pem /etc/nezha/tls/ca.pem; mv certs/ca-key.pem .")
+    everywhere("grep -x 'initial-cluster-state = .existing.' /etc/nezha/kvd.toml")
     expect_data()
     expect_in("code 14", admin("kvctl --cert certs/users/app.pem --key certs/users/app-key.pem put other 1 || echo code $?"))
 
 
-def test_backup_and_restore():
+def recover(section, replacements={}):
+    """Runs the commands of a section of recovery.md. Returns their output."""
+    script = "".join(RECOVERY[section])
+    for old, new in replacements.items():
+        expect_in(old, script)
+        script = script.replace(old, new)
+    RECOVERED.add(section)
+    return shell("n1", script)
+
+
+def now():
+    return shell("n1", "date -u +%FT%T.%3NZ")
+
+
+def wait_backed_up():
+    """Waits until the backup has all writes so far, from the current cluster."""
+    time, command = now(), "kvctl backup list /var/backups/nezha -w jsonl | grep restorable | tail -1"
+    wait_for("the backup has all writes", lambda: json.loads(admin(command))["to_time"][:19] > time[:19], STEP_TIMEOUT)
+
+
+def finish_recovery():
+    recover("after-a-restore-or-a-recovery")
+    expect_data()
+    wait_backed_up()
+
+
+def test_backup():
     follow(BACKUP)
     shell("n1", "kvd check-backup /var/backups/nezha")
-    everywhere(WIPE)
-    # Regression: the restore failed on a member that was replaced as in recovery.md.
-    replacement = re.search(r"(?m)^sed -Ei .*\necho 'join[^;]*", (ROOT / "docs/operating/recovery.md").read_text())
-    shell("n3", replacement[0])
-    follow(RESTORE)
+    expect_in("are intact", recover("the-backup-lags-or-is-corrupt"))
+    expect_in("no corruption", recover("a-member-is-corrupt"))
+
+
+def test_revert():
+    before = now()
+    admin("sleep 2; kvctl del --prefix app/")
+    recover("keys-were-changed-by-mistake", {"10 minutes ago": before, "# shows": "--yes #"})
     expect_data()
-    # From now on, lost data would stay lost.
-    everywhere("sed -i /^restore-from/d /etc/nezha/kvd.toml")
-    admin("kvctl backup adopt /var/backups/nezha; systemctl start nezha-backup")
-    shell("n1", "until journalctl -u nezha-backup | grep -c 'starting a new chain' | grep -qvx 1; do sleep 1; done")
+
+
+def test_expired_certificates():
+    # `-days -1` creates an expired certificate.
+    expire = "openssl x509 -x509toreq -copy_extensions copy -in $file -key ${file%.pem}-key.pem -out request; "
+    expire += "openssl x509 -req -copy_extensions copy -in request -CA certs/ca.pem -CAkey ca-key.pem -days -1 -out $file"
+    shell("n1", f"for file in certs/members/n?.pem certs/users/{{root,app,backup}}.pem; do {expire}; done; mv ca-key.pem certs/")
+    shell("n1", "for host in n1 n2 n3; do scp certs/members/$host.pem $host:/etc/nezha/tls/; done; cp certs/users/backup.pem /etc/nezha/tls/")
+    wait_for("kvctl fails", lambda: "expired" in admin("kvctl --timeout 2s get app/greeting 2>&1 || true"), STEP_TIMEOUT)
+    # This member must also start with an expired certificate.
+    shell("n3", "systemctl restart nezha || true")
+    recover("the-certificates-have-expired")
+    admin("kvctl --cert certs/users/app.pem --key certs/users/app-key.pem put app/greeting hello")
+    wait_backed_up()
+
+
+def test_lost_password():
+    admin("kvctl auth disable; kvctl user delete root; echo lost password | kvctl user add root --role root; kvctl auth enable")
+    recover("the-password-of-root-is-lost", {"user passwd root": "user passwd root <<<'new password'"})
+    expect_data()
+    expect_in("hello", admin("KVCTL_PASSWORD='new password' kvctl --user root get app/greeting"))
+
+
+def test_lost_members():
+    expect_in("All 3 replicas have the same keys", recover("one-members-disk-is-lost"))
+    for host in ("n2", "n3"):
+        shell(host, "systemctl stop nezha")
+    recover("a-majority-is-lost-for-good")
+    for host in ("n2", "n3"):
+        recover("one-members-disk-is-lost", {"lost=n3": f"lost={host}"})
+    finish_recovery()
+
+
+def test_restore():
+    before = now()
+    admin("sleep 2; kvctl put app/later yes")
+    wait_backed_up()
+    shell("n3", WIPE)
+    # Regression: the restore failed on a member that was once replaced.
+    recover("the-whole-cluster-is-lost")
+    finish_recovery()
+    expect_in("yes", admin("kvctl get app/later"))
+    # The next test needs small disks.
+    everywhere(f"{WIPE}; mount -t tmpfs -o size=200m,mode=700,uid=$(id -u nezha) small /var/lib/nezha")
+    expect_in("restorable", recover("go-back-to-an-earlier-time"))
+    recover("the-whole-cluster-is-lost", {" time=": f" time={before}"})
+    everywhere("grep -x 'initial-cluster-state = .existing.' /etc/nezha/kvd.toml && ! grep ^restore /etc/nezha/kvd.toml")
+    finish_recovery()
+    expect_in("code 1.", admin("kvctl get app/later || echo code $?."))
+
+
+def test_full_disk():
+    fill = "head -c 4M /dev/urandom >value; for n in {1..99}; do kvctl put app/old/$n @value 2>&1 || break; done"
+    wait_for("a put fails for lack of space", lambda: re.search("no space|disk .*full", admin(fill)), STEP_TIMEOUT)
+    recover("a-disk-is-full")
+    wait_for("a put succeeds", lambda: admin("kvctl put app/new @value"), STEP_TIMEOUT)
+    expect_data()
+    expect(RECOVERED == {section for section, commands in RECOVERY.items() if commands}, "recovery.md has untested commands")
 
 
 def test_upgrade():

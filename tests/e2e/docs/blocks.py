@@ -28,7 +28,6 @@ GROUPS = {
         "docs/using/watches.md",
     ],
     "containers": ["docs/using/quickstart.md#with-containers", "docs/operating/failures.md"],
-    "recovery": ["docs/operating/recovery.md"],
     "security": ["docs/operating/security.md"],
     "postgresql": ["docs/using/postgresql.md"],
     "kubernetes": ["docs/using/control-plane.md"],
@@ -44,7 +43,6 @@ ROUND_TRIP = [f"docs/migration.md#{name}" for name in ("try-it-on-one-machine", 
 # These parts run with their own network. The values are the commands that isolate the shell.
 # docs/using/control-plane.md has this command in its text.
 ISOLATED = {
-    "docs/operating/recovery.md": [ROOT / "tests/isolate.sh"],
     "docs/operating/security.md": [ROOT / "tests/isolate.sh"],
     "docs/using/postgresql.md": [ROOT / "tests/e2e/postgresql/isolate.sh"],
     "docs/using/control-plane.md": [],
@@ -138,7 +136,7 @@ class Background:
 def sections_of(file):
     """Returns the text of each section by FILE#ANCHOR, and that of the introduction by FILE."""
     introduction, *rest = re.split(r"(?m)^## (.*)\n", (ROOT / file).read_text())
-    sections = {f"{file}#{title.lower().replace(' ', '-')}": body for title, body in zip(rest[::2], rest[1::2])}
+    sections = {f"{file}#{re.sub('[^a-z0-9 -]', '', title.lower()).replace(' ', '-')}": body for title, body in zip(rest[::2], rest[1::2])}
     return {file: introduction, **sections}
 
 
