@@ -23,6 +23,17 @@ STYLES = {
     "dwisckey": ("#CC79A7", "X"),
     "etcd": ("#555555", "*"),
 }
+# Names in legends. The baselines are Nezha's server with other storage: see benches/README.md.
+NAMES = {
+    "nezha": "Nezha",
+    "nezha-nogc": "Nezha without gc",
+    "original": "values in RocksDB",
+    "original-synced": "values in RocksDB with a synced log",
+    "pasv": "values in RocksDB without its log",
+    "dwisckey": "values in RocksDB's blob files",
+}
+SETTING_NAMES = {"paper": " (untuned)", "tuned": " (tuned)"}
+PUBLISHED = "published result, with 100 GB and no syncs"
 SHADES = ("#56B4E9", "#0072B2", "#E69F00")
 OTHER = ("#000000", "h")
 QUANTILES = {"p50": "50", "p90": "90", "p99": "99", "p999": "99.9", "max": "max"}
@@ -49,9 +60,14 @@ def style(system):
     return {"color": colour, "marker": marker, "linestyle": "--" if settings == "paper" else "-"}
 
 
+def name_of(system):
+    name, _, settings = system.partition(":")
+    return NAMES.get(name, name) + SETTING_NAMES.get(settings, "")
+
+
 def line(axis, system, xs, ys, **options):
     hollow = {"markerfacecolor": "white"} if system.endswith(":paper") else {}
-    axis.plot(xs, ys, label=system, linewidth=1.5, markersize=5, **style(system), **hollow, **options)
+    axis.plot(xs, ys, label=name_of(system), linewidth=1.5, markersize=5, **style(system), **hollow, **options)
 
 
 def value_axis(axis, values, names, label):
@@ -86,7 +102,7 @@ def legend_below(figure, axes):
         for handle, label in zip(*axis.get_legend_handles_labels()):
             entries.setdefault(label, handle)
     if entries:
-        columns = min(len(entries), 6)
+        columns = min(len(entries), 4)
         figure.legend(entries.values(), entries, loc="upper center", bbox_to_anchor=(0.5, 0.0), ncol=columns)
 
 
@@ -164,10 +180,10 @@ def main_results(figures):
         return None
     figure, axes = panels(len(ours), width=3.4)
     for axis, (op, means) in zip(axes, ours.items()):
-        axis.bar_label(axis.bar(0, MAIN_RESULTS[op], color="#999999", label="the paper"), fmt="%.4g")
+        axis.bar_label(axis.bar(0, MAIN_RESULTS[op], color="#999999", label=PUBLISHED), fmt="%.4g")
         bars = [bar for bar in zip(means, SETTINGS.values(), SHADES) if bar[0]]
         for x, (mean, (above, below), colour) in enumerate(bars, 1):
-            label = f"{under('nezha', above)} over {under('original', below)}"
+            label = f"{name_of(under('nezha', above))} over {name_of(under('original', below))}"
             bar = axis.bar(x, mean.middle, yerr=error_bars([mean]), capsize=3, color=colour, label=label)
             axis.bar_label(bar, fmt="%.2f", padding=2)
         axis.axhline(1, color="black", linewidth=0.8)
@@ -213,8 +229,8 @@ def over_volume(figures):
                 found = [figures.ratio("sizes", below, "nezha", size, lambda turn: turn["progress"][at]) for at in steps]
                 volumes = [turn["keys"] * size / 1e9 * (at + 1) / len(steps) for at in steps]
                 axis.plot(volumes, [ratio and ratio.middle for ratio in found], label=size_name(size))
-        axis.axhline(MAIN_RESULTS["put"], color="black", linestyle=":", label="paper, 100 GB")
-        axis.set(title=f"nezha over {below}", xlabel="loaded so far, GB", ylabel="relative throughput", ylim=(0, None))
+        axis.axhline(MAIN_RESULTS["put"], color="black", linestyle=":", label="published, 100 GB")
+        axis.set(title=f"Nezha over\n{name_of(below)}", xlabel="loaded so far, GB", ylabel="relative throughput", ylim=(0, None))
     figure.axes[0].legend(fontsize=7, loc="lower right")
     return figure
 
@@ -240,14 +256,14 @@ def ratios(figures):
             reach = error_bars([ratio for _, ratio in points])
             colour, hatch = ("#E69F00", "//") if name == "paper" else ("#0072B2", "")
             axis.bar(
-                [x for x, _ in points], middles, 0.38, yerr=reach, label=f"relative to {below}",
+                [x for x, _ in points], middles, 0.38, yerr=reach, label=f"Nezha over {name_of(below)}",
                 color=colour, hatch=hatch, edgecolor="white",
                 error_kw={"elinewidth": 1, "capsize": 2, "ecolor": "#333333"},
             )
-        axis.axhline(MAIN_RESULTS[op], color="#D55E00", linestyle="--", lw=1.5, label="average in the paper")
+        axis.axhline(MAIN_RESULTS[op], color="#D55E00", linestyle="--", lw=1.5, label=PUBLISHED)
         axis.axhline(1, color="black", linewidth=0.8)
         axis.set_xticks(range(len(sizes)), [size_name(size) for size in sizes], rotation=45, ha="right")
-        axis.set_title(f"{title.capitalize()} (paper: {MAIN_RESULTS[op]:g})")
+        axis.set_title(title.capitalize())
         axis.set_ylabel("relative throughput")
         axis.set_xlabel("value size")
         axis.grid(axis="x", visible=False)
@@ -289,7 +305,7 @@ def ycsb(figures):
         hatch = "////" if system.endswith(":paper") else ""
         places = [x + offset for x in range(len(phases))]
         colour = style(system)["color"]
-        axis.bar(places, rates, width, label=system, color=colour, hatch=hatch, edgecolor="white", lw=0.3)
+        axis.bar(places, rates, width, label=name_of(system), color=colour, hatch=hatch, edgecolor="white", lw=0.3)
     axis.set_xticks(range(len(phases)), ["Load"] + [phase.upper() for phase in phases[1:]])
     axis.set_ylabel("operations per second")
     axis.set_title(f"YCSB, values of {size_name(sizes[0])}")
@@ -321,7 +337,7 @@ def over_time(figures):
         axis.set_ylim(bottom=0)
         axis.set_xlim(0, max(len(rates), 1))
         axis.set_ylabel("puts per second")
-        axis.set_title(f"Overwrites of {size_name(size)}: {system}, median {median(rates) or 0:,.0f}/s")
+        axis.set_title(f"Overwrites of {size_name(size)}: {name_of(system)}, median {median(rates) or 0:,.0f}/s")
         plain(axis)
     axes[-1].set_xlabel("time, s")
     legend_below(figure, axes)
