@@ -25,7 +25,7 @@ fn line(args: &[&str]) -> SeedResult {
 
 #[test]
 fn the_same_seed_does_the_same() {
-    let (mut traces, mut revocations, mut restores) = (Vec::new(), 0, 0);
+    let mut traces = Vec::new();
     for seed in ["2", "3", "4", "5"] {
         let args = ["--seed", seed, "--seconds", "8"];
         let (first, second) = (line(&args), line(&args));
@@ -36,13 +36,8 @@ fn the_same_seed_does_the_same() {
             first.ok > 100 && first.events > 0 && first.compared_revisions > 0,
             "{first:?}"
         );
-        (revocations, restores) = (revocations + first.revocations, restores + first.restores);
         traces.push(first.trace);
     }
-    assert!(
-        revocations > 0 && restores > 0,
-        "{revocations} revocations, {restores} restores"
-    );
     traces.sort();
     traces.dedup();
     assert_eq!(traces.len(), 4, "seeds differ");
@@ -69,6 +64,15 @@ fn faults_can_be_left_out_and_logs_change_nothing() {
         "the timeline numbers the faults: {told}"
     );
     assert!(String::from_utf8_lossy(&logged.stderr).contains("listening"));
+}
+
+/// These checks ignore failed calls, and so could pass without any result. Seed 2 has both.
+#[test]
+fn users_and_backups_are_checked() {
+    let faults = Vec::from_iter((0..100).map(|number| number.to_string())).join(",");
+    let run = line(&["--seed", "2", "--seconds", "8", "--without", &faults]);
+    assert!(run.violations.is_empty(), "{run:?}");
+    assert!(run.revocations > 0 && run.restores > 0, "{run:?}");
 }
 
 #[test]
