@@ -50,12 +50,20 @@ const FAILURES_MAX: u32 = 5;
 impl Client {
     /// Returns all keys with this prefix and their values, in key order and from one revision. Use
     /// [`Client::scan`] if they may not fit into memory.
+    ///
+    /// An interrupted scan starts again. The fifth interruption is returned.
     pub async fn scan_prefix(&self, prefix: impl Into<Bytes>) -> Result<Vec<Row>, ClientError> {
         let request = ScanRequest {
             prefix: prefix.into(),
             ..ScanRequest::default()
         };
-        self.scan(request).into_stream().try_collect().await
+        let mut retries = 1..FAILURES_MAX;
+        loop {
+            match self.scan(request.clone()).into_stream().try_collect().await {
+                Err(ClientError::ScanInterrupted { .. }) if retries.next().is_some() => {}
+                result => return result,
+            }
+        }
     }
 
     /// Creates a scan. [`Scan::next`] sends the request.

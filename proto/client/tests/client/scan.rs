@@ -121,6 +121,23 @@ async fn revisions_are_not_mixed() {
 }
 
 #[tokio::test]
+async fn a_prefix_scan_starts_again_if_the_revision_has_changed() {
+    let scan = respond(|_, _| Ok(chunks(vec![chunk(5, &["a"], false), chunk(6, &["b"], true)])));
+    let server = Server::with_scan(scan).await;
+    let error = client(&server).scan_prefix("").await.unwrap_err();
+    assert!(matches!(error, ClientError::ScanInterrupted { .. }), "{error:?}");
+    assert_eq!(server.scans(), 5);
+
+    let scan = respond(|nth, _| match nth {
+        1 => Ok(chunks(vec![chunk(5, &["a"], false)])),
+        _ => Ok(chunks(vec![chunk(6, &["b"], true)])),
+    });
+    let server = Server::with_scan(scan).await;
+    let rows = client(&server).scan_prefix("").await.unwrap();
+    assert_eq!(Vec::from_iter(rows.iter().map(|row| &row.key[..])), [b"b"]);
+}
+
+#[tokio::test]
 async fn expired_scan_has_the_resume_key() {
     let scan = respond(|_, _| {
         let expired = errors::scan_expired("n1", &"a".into());
