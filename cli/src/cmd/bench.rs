@@ -18,6 +18,7 @@ pub async fn run(context: &Context, args: nezha_ycsb::BenchArgs) -> Result<(), C
     let options = ClientOptions {
         dialer: context.options.dialer.clone(),
         credentials: context.options.credentials.clone(),
+        on_unreachable: context.options.on_unreachable,
         ..ClientOptions::default()
     };
     nezha_ycsb::run(args, context.endpoints.clone(), options)

@@ -268,6 +268,21 @@ fn a_command_reports_at_once_that_it_waits_for_a_connection() {
 }
 
 #[test]
+fn commands_with_their_own_clients_also_report_that_they_wait() {
+    let (server, folder) = (Kvd::stopped(), tempfile::tempdir().unwrap());
+    let save = ["backup", "save", folder.path().to_str().unwrap()];
+    for args in [&save[..], &["bench", "ycsb", "--load", "--workload", "a"]] {
+        let line = [&["--endpoints", &server.endpoint], args].concat();
+        let mut child = command(&line, &[]).spawn().unwrap();
+        let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
+        let is_reported = lines.any(|line| line.unwrap().starts_with("cannot connect to any endpoint"));
+        child.kill().unwrap();
+        child.wait().unwrap();
+        assert!(is_reported, "{args:?}");
+    }
+}
+
+#[test]
 fn an_interrupt_exits_with_130() {
     let server = Fake::one();
     server.state.lock().hang = true;

@@ -2,7 +2,7 @@
 
 use nezha_api::v1::{LogPosition, ReadSnapshotRequest, ReadSnapshotResponse, RecordBackupRequest};
 use nezha_backup::{EXTENSION, Header, Target, chain_name};
-use nezha_client::ClientError;
+use nezha_client::{ClientError, FailureKind};
 use nezha_support::time::format_time;
 use tokio::time::Instant;
 
@@ -87,7 +87,16 @@ pub async fn save(context: &Context, target: &Target) -> Result<(), CliError> {
     let (is_folder, mut source) = (target.is_folder().await?, BackupSource::new(context)?);
     let mut retries = 1..ATTEMPTS_MAX;
     let (transfer, file, bytes) = loop {
-        let transfer = retry(TIMEOUT, async || Download::start(&mut source).await).await?;
+        let transfer = retry(TIMEOUT, async || {
+            let started = Download::start(&mut source).await;
+            if let Err(ClientError::Unavailable { failures }) = &started
+                && failures.iter().all(|each| each.kind == FailureKind::Unreachable)
+            {
+                (context.options.on_unreachable)(failures);
+            }
+            started
+        })
+        .await?;
         let header = transfer.header(chain_name(&transfer.position));
         let path = if is_folder {
             match target.check_owner(transfer.position.cluster_id).await {

@@ -83,8 +83,7 @@ async fn delete_range(context: &Context, key: Vec<u8>, args: DelArgs) -> Result<
     let end = args.range.map(|end| context.key(&end)).transpose()?;
     let prefix = end.is_none().then(|| key.clone());
     let request = delete_request(select(key, prefix.is_some(), end));
-    // One zero byte is the first possible key, and as an end it sets no limit.
-    let selects_all = matches!((&request.key[..], &request.range_end[..]), ([] | [0], [0]));
+    let selects_all = selects_all(&request);
     if args.all && !selects_all {
         let text = "--all deletes all keys; remove it to delete one key, a prefix or a range";
         return Err(CliError::Usage(text.into()));
@@ -166,6 +165,12 @@ pub fn select(key: Vec<u8>, prefix: bool, end: Option<Vec<u8>>) -> RangeRequest 
         range_end,
         ..RangeRequest::default()
     }
+}
+
+/// Whether `request` deletes all keys.
+pub fn selects_all(request: &DeleteRangeRequest) -> bool {
+    // One zero byte is the first possible key, and as an end it sets no limit.
+    matches!((&request.key[..], &request.range_end[..]), ([] | [0], [0]))
 }
 
 /// Returns the request that deletes the keys which `selected` selects.

@@ -36,7 +36,7 @@ a blank line, and requests to run otherwise. Each list may be empty:
 Comparisons: version, create, mod, value or lease of a key, with =, !=, < or >. An absent key has
 version 0.
 Requests: put [--base64] KEY VALUE [--lease ID], get KEY, del KEY. get and del accept --prefix or
---range END. With --base64, key and value are in base64.
+--range END. Only `del --all` deletes all keys. With --base64, key and value are in base64.
 Strings with spaces need quotes. Double quotes allow \\n, \\r, \\t, \\0, \\xNN, \\\" and \\\\.
 
 Prints SUCCESS or FAILURE, and after a blank line the result of each request. Exits with 1 if a

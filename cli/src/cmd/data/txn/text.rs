@@ -2,9 +2,9 @@
 
 use nezha_api::etcd::compare::{CompareResult, CompareTarget, TargetUnion};
 use nezha_api::etcd::request_op::Request;
-use nezha_api::etcd::{Compare, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use nezha_api::etcd::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 
-use crate::cmd::data::del::{delete_request, select};
+use crate::cmd::data::del::{delete_request, select, selects_all};
 use crate::cmd::data::lease::parse_id;
 use crate::encoding::{Encoding, unescape};
 
@@ -123,7 +123,7 @@ impl<'a> Line<'a> {
         let request = if self.skip_word("get") {
             Request::RequestRange(self.keys()?)
         } else if self.skip_word("del") {
-            Request::RequestDeleteRange(delete_request(self.keys()?))
+            Request::RequestDeleteRange(self.delete()?)
         } else if self.skip_word("put") {
             let is_base64 = self.skip_word("--base64");
             let decode = |text: Vec<u8>| {
@@ -148,6 +148,18 @@ impl<'a> Line<'a> {
         Ok(RequestOp {
             request: Some(request),
         })
+    }
+
+    /// Reads the rest of a del. A variable of a script may be empty by mistake, so all keys need `--all`.
+    fn delete(&mut self) -> Result<DeleteRangeRequest, String> {
+        if self.skip_word("--all") {
+            return Ok(delete_request(select(Vec::new(), true, None)));
+        }
+        let request = delete_request(self.keys()?);
+        if selects_all(&request) {
+            return Err(self.error("expected a key or a prefix; `del --all` deletes all keys"));
+        }
+        Ok(request)
     }
 
     /// Reads the key of a get or del, with its options.
@@ -337,6 +349,7 @@ mod tests {
             get k --prefix
             get k --range 'm n'
             del k --range ''
+            del --all
         ";
         let txn = parse(text.trim_end()).unwrap();
         let put = |key: &'static str, value: &'static str, lease| {
@@ -365,6 +378,7 @@ mod tests {
                 Request::RequestRange(range("k", "l")),
                 Request::RequestRange(range("k", "m n")),
                 Request::RequestDeleteRange(delete_request(range("k", "\0"))),
+                Request::RequestDeleteRange(delete_request(range("\0", "\0"))),
             ]
         );
     }
@@ -394,7 +408,12 @@ mod tests {
             ("\nput k", "line 2, column 6: expected a value"),
             ("\nput k \"\\q\"", "line 2, column 7: expected one of"),
             ("\nput k 'a'b", "line 2, column 10: expected a space"),
-            ("\ndel --all k", "line 2, column 5: expected a key, in quotes"),
+            ("\ndel --any k", "line 2, column 5: expected a key, in quotes"),
+            ("\ndel --all k", "line 2, column 11: expected the end of the line"),
+            (
+                "\ndel --prefix ''",
+                "line 2, column 16: expected a key or a prefix",
+            ),
             ("\nget a b", "line 2, column 7: expected the end of the line"),
             ("\n\n\nget k", "line 4, column 1: expected the end of the input"),
         ];
