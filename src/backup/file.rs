@@ -89,6 +89,9 @@ pub struct Header {
     /// In a log file: the last log index of each file of the chain in which the clock has jumped.
     #[prost(uint64, repeated, tag = "7")]
     pub jumps: Vec<u64>,
+    /// In a log file: files of the chain before this log index may be missing or corrupt.
+    #[prost(uint64, tag = "8")]
+    pub intact_index: u64,
 }
 
 /// The state hash of a member without the checksums of values, which is the start of that of a snapshot.

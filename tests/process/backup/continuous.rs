@@ -5,11 +5,13 @@ use std::time::{Duration, SystemTime};
 
 use nezha_backup::Item;
 use nezha_jepsen::cluster::{Cluster, block_on};
+use rustix::process::Signal;
 
 use super::golden::copy_golden;
 use super::{DATA_REFUSED, Target, USAGE, put, serve, terminate, wait_output, wait_until};
 use crate::api::clocks::attach_clock;
 use crate::harness::load::Ledger;
+use crate::operations::monitoring::metric;
 
 #[test]
 fn the_chain_survives_the_loss_of_each_member_and_of_the_backup() {
@@ -177,13 +179,28 @@ fn a_jump_of_all_clocks_deletes_no_file_and_hides_no_state() {
 
 #[test]
 fn a_backup_whose_snapshot_vanishes_or_is_truncated_writes_another_one() {
-    let cluster = Cluster::serving(1);
-    let target = Target::new(&cluster, "backup");
+    let cluster = Cluster::new(1).plaintext().start_and_serve();
+    let mut target = Target::new(&cluster, "backup");
+    target.env.clear();
     let backup = target.start("run");
     target.wait_revision(&backup, 1);
     std::fs::remove_file(&target.files("snapshot")[0]).unwrap();
     target.wait_revision(&backup, block_on(put(&cluster.nodes[0], "key")));
     std::fs::write(&target.files("snapshot")[0], "").unwrap();
     wait_until(&backup, || target.files("snapshot").len() == 2);
-    terminate(backup);
+
+    // The reach of a restore excludes the truncated snapshot, also after a restart.
+    let reach = |backup| {
+        let logs = target.files("log").len();
+        wait_until(backup, || target.files("log").len() > logs + 3);
+        let name = "nezha_backup_oldest_timestamp_seconds";
+        block_on(metric(&cluster.nodes[0], name)).unwrap()
+    };
+    let before = reach(&backup);
+    backup.signal(Signal::TERM);
+    let restarted = target.start("run");
+    wait_output(&restarted, "continuing the chain");
+    assert!(before > 0);
+    assert_eq!(reach(&restarted), before);
+    terminate(restarted);
 }

@@ -44,6 +44,16 @@ pub async fn http(addr: &str, path: &str) -> (u16, String) {
     (code.unwrap_or(0), body.to_owned())
 }
 
+/// Returns the sum of all series of a metric; `None` if there is none.
+pub async fn metric(node: &Node, name: &str) -> Option<u64> {
+    let (_, metrics) = http(&node.client, "/metrics").await;
+    let series = metrics
+        .lines()
+        .filter(|line| line.split([' ', '{']).next() == Some(name));
+    let values = series.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap() as u64);
+    values.reduce(|sum, value| sum + value)
+}
+
 async fn grpc_health(node: &Node, service: &str) -> Result<i32, String> {
     let service = service.to_owned();
     let checked = HealthClient::new(node.conn().channel())

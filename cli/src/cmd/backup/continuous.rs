@@ -163,7 +163,7 @@ async fn write_chains(
             name: header.chain,
             end: Cell::new(header.end),
             snapshot_index: Cell::new(u64::MAX),
-            intact_index: Cell::new(0),
+            intact_index: Cell::new(header.intact_index),
             oldest_restorable_ms: Cell::new(0),
             log_bytes: Cell::new(header.log_bytes),
             copying_snapshot: Mutex::new(()),
@@ -225,7 +225,7 @@ struct Chain<'a> {
     end: Cell<LogPosition>,
     /// Log index of a snapshot after which no log file is missing; `u64::MAX` if there is none.
     snapshot_index: Cell<u64>,
-    /// Files before this log index may be corrupt.
+    /// See [`Header::intact_index`].
     intact_index: Cell<u64>,
     /// See [`Catalog::oldest_restorable_ms`].
     oldest_restorable_ms: Cell<u64>,
@@ -314,6 +314,7 @@ impl Chain<'_> {
             last_hash,
             running_ms: Some(self.running_ms()),
             jumps: self.jumps.borrow().up_to(from.position.index),
+            intact_index: self.intact_index.get(),
         };
         let mut file = self
             .args

@@ -14,8 +14,8 @@ use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::stage::{metric, small_cluster};
-use crate::operations::monitoring::http;
+use super::stage::small_cluster;
+use crate::operations::monitoring::{http, metric};
 
 pub const TICK: Duration = Duration::from_millis(20);
 

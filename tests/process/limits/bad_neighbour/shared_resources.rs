@@ -17,8 +17,9 @@ use rustix::process::Signal;
 use tokio::task::JoinSet;
 
 use super::connections::{TICK, call, connect};
-use super::stage::{GROWTH_BYTES_MAX, metric, small_cluster};
+use super::stage::{GROWTH_BYTES_MAX, small_cluster};
 use crate::limits::large_ranges::txn_of;
+use crate::operations::monitoring::metric;
 
 fn put(key: String) -> Operation {
     Operation::RequestPut(PutRequest {

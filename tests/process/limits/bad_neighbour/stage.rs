@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::Case;
 use super::victim::Victim;
-use crate::operations::monitoring::http;
+use crate::operations::monitoring::metric;
 
 const MIB: u64 = 1 << 20;
 const CLIENT_MEMORY_BYTES: u64 = 64 * MIB;
@@ -53,16 +53,6 @@ pub fn with_small_limits(cluster: Cluster) -> Cluster {
         cluster = cluster.with_options(&[option, &CACHE_BYTES.to_string()]);
     }
     cluster.with_options(&[CLIENT_MEMORY_OPTION, &CLIENT_MEMORY_BYTES.to_string()])
-}
-
-/// Returns the sum of all series of a metric; `None` if there is none.
-pub async fn metric(node: &Node, name: &str) -> Option<u64> {
-    let (_, metrics) = http(&node.client, "/metrics").await;
-    let series = metrics
-        .lines()
-        .filter(|line| line.split([' ', '{']).next() == Some(name));
-    let values = series.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap() as u64);
-    values.reduce(|sum, value| sum + value)
 }
 
 /// The cluster of the cases, and its victims.
