@@ -76,7 +76,8 @@ def call_with_kvctl(env, work):
 def train(profiles, options):
     """Runs a cluster with these options of `kvd local` under load. Each node writes its profile when it ends."""
     with tempfile.TemporaryDirectory(dir=KVD.parent) as folder:
-        work, env = pathlib.Path(folder), ENV | {"TMPDIR": folder, "LLVM_PROFILE_FILE": f"{profiles}/%p.profraw"}
+        work = pathlib.Path(folder)
+        env = ENV | {"TMPDIR": folder, "LLVM_PROFILE_FILE": f"{profiles}/%p.profraw", "NEZHA_WRITE_PROFILE": "1"}
         with subprocess.Popen([KVD, "local", *options], env=env, stdout=subprocess.PIPE, text=True) as cluster:
             try:
                 client = {"KVCTL_ENDPOINTS": cluster.stdout.readline().strip()}

@@ -205,8 +205,8 @@ impl Executor {
 /// `std::process::exit` would destroy RocksDB's static objects, and so crash the threads that still use them.
 pub fn exit_process(code: i32) -> ! {
     BEFORE_EXIT.get().inspect(|run| run());
-    // An instrumented program writes its profile in an exit handler.
-    if std::env::var_os("LLVM_PROFILE_FILE").is_some() {
+    // An instrumented program writes its profile in an exit handler: see `deploy/package/optimize.py`.
+    if std::env::var_os("NEZHA_WRITE_PROFILE").is_some() {
         std::process::exit(code);
     }
     signal_hook::low_level::exit(code)
