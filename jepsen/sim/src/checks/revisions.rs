@@ -27,7 +27,7 @@ use crate::env::net::channel_to_machine;
 use crate::signals::Signals;
 
 /// No workload writes this key, so its deletes change nothing that the checkers would have to know.
-const KEY: &str = "absent";
+pub(super) const ABSENT_KEY: &str = "absent";
 /// A member waits for a revision for 1 s on its own clock, which the client reads with a small delay.
 const WAIT_MIN: Duration = Duration::from_millis(900);
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -62,14 +62,14 @@ impl MemberClient {
     async fn revision(&mut self, call: Call) -> Option<u64> {
         let mut kv = KvServiceClient::new(self.channel.clone());
         let get = |consistency: Consistency| GetRequest {
-            key: KEY.into(),
+            key: ABSENT_KEY.into(),
             consistency: consistency.into(),
             ..GetRequest::default()
         };
         let header = match call {
             Call::Delete => {
                 let delete = DeleteRequest {
-                    key: KEY.into(),
+                    key: ABSENT_KEY.into(),
                     precondition: None,
                 };
                 kv.delete(delete).await.ok()?.into_inner().header
@@ -96,7 +96,7 @@ impl MemberClient {
                 let (requests, stream) = unbounded();
                 let responses = WatchServiceClient::new(self.channel.clone()).watch(stream).await;
                 let create = WatchCreateRequest {
-                    key: KEY.into(),
+                    key: ABSENT_KEY.into(),
                     ..WatchCreateRequest::default()
                 };
                 (

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use clap::ValueEnum;
 use nezha_api::errors::{ApiError, Reason};
 use nezha_api::etcd::*;
 use nezha_api::v1::auth_service_client::AuthServiceClient;
@@ -25,11 +26,10 @@ use tonic::service::Interceptor;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
+use super::revisions::ABSENT_KEY;
 use crate::env::net::{channel_to_machine, client_addr, dialer};
 use crate::signals::Signals;
 
-/// No workload writes this key, so its deletes change nothing that the checkers would have to know.
-const KEY: &str = "absent";
 const PASSWORD: &str = "simulated";
 /// The lowest cost of bcrypt, because a login takes real CPU time.
 const BCRYPT_COST: u32 = 4;
@@ -39,7 +39,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const PAUSE_MS: Range<u64> = 50..500;
 
 /// The ways to end the access of a token.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, ValueEnum)]
 enum Revocation {
     RevokePermission,
     RevokeRole,
@@ -48,18 +48,6 @@ enum Revocation {
     ChangePassword,
     RotateKey,
 }
-
-const REVOCATIONS: [Revocation; 6] = {
-    use Revocation::*;
-    [
-        RevokePermission,
-        RevokeRole,
-        DeleteRole,
-        DeleteUser,
-        ChangePassword,
-        RotateKey,
-    ]
-};
 
 /// Adds the user root, and switches authentication on. Needs a cluster without faults.
 pub async fn enable(member: &str) -> Result<(), ClientError> {
@@ -92,7 +80,7 @@ impl Admin {
         client.role_add(AuthRoleAddRequest { name: name() }).await?;
         let perm = Some(Permission {
             perm_type: permission::Type::Readwrite.into(),
-            key: KEY.into(),
+            key: ABSENT_KEY.into(),
             ..Permission::default()
         });
         client
@@ -115,7 +103,7 @@ impl Admin {
         let (client, name, role) = (&mut self.client, self.name.clone(), self.name.clone());
         match revocation {
             Revocation::RevokePermission => {
-                let (key, range_end) = (KEY.into(), "".into());
+                let (key, range_end) = (ABSENT_KEY.into(), "".into());
                 let request = AuthRoleRevokePermissionRequest { role, key, range_end };
                 client.role_revoke_permission(request).await.map(drop)
             }
@@ -157,11 +145,11 @@ async fn access(channel: Channel, token: &str, writes: bool) -> Result<(), Optio
     let mut kv = KvServiceClient::with_interceptor(channel, Token(token));
     let call = async {
         if writes {
-            let (key, precondition) = (KEY.into(), None);
+            let (key, precondition) = (ABSENT_KEY.into(), None);
             return kv.delete(DeleteRequest { key, precondition }).await.map(drop);
         }
         let get = GetRequest {
-            key: KEY.into(),
+            key: ABSENT_KEY.into(),
             consistency: Consistency::Linearizable.into(),
             ..GetRequest::default()
         };
@@ -203,7 +191,9 @@ pub async fn check(members: Vec<String>, seed: u64, signals: Arc<Signals>) -> Re
         {
             return violation(member, "denied a granted permission");
         }
-        let revocation = *REVOCATIONS.choose(&mut rng).expect("the list is not empty");
+        let revocation = *Revocation::value_variants()
+            .choose(&mut rng)
+            .expect("the list is not empty");
         if !matches!(timeout(TIMEOUT, admin.revoke(revocation)).await, Ok(Ok(()))) {
             continue;
         }
