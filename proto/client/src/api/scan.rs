@@ -51,19 +51,28 @@ impl Client {
     /// Returns all keys with this prefix and their values, in key order and from one revision. Use
     /// [`Client::scan`] if they may not fit into memory.
     ///
-    /// An interrupted scan starts again. The fifth interruption is returned.
+    /// An interrupted scan starts again. After five attempts, the call fails with
+    /// [`ClientError::Unavailable`].
     pub async fn scan_prefix(&self, prefix: impl Into<Bytes>) -> Result<Vec<Row>, ClientError> {
         let request = ScanRequest {
             prefix: prefix.into(),
             ..ScanRequest::default()
         };
         let mut retries = 1..FAILURES_MAX;
-        loop {
+        let (endpoint, cause) = loop {
             match self.scan(request.clone()).into_stream().try_collect().await {
                 Err(ClientError::ScanInterrupted { .. }) if retries.next().is_some() => {}
+                Err(ClientError::ScanInterrupted { endpoint, cause, .. }) => break (endpoint, cause),
                 result => return result,
             }
-        }
+        };
+        // The caller has received no row, and would miss rows if it continued from the resume key.
+        let failures = vec![EndpointFailure {
+            endpoint,
+            kind: FailureKind::Broken,
+            cause: format!("{cause}; {FAILURES_MAX} attempts were interrupted, use `Client::scan` to resume"),
+        }];
+        Err(ClientError::Unavailable { failures })
     }
 
     /// Creates a scan. [`Scan::next`] sends the request.

@@ -125,7 +125,7 @@ async fn a_prefix_scan_starts_again_if_the_revision_has_changed() {
     let scan = respond(|_, _| Ok(chunks(vec![chunk(5, &["a"], false), chunk(6, &["b"], true)])));
     let server = Server::with_scan(scan).await;
     let error = client(&server).scan_prefix("").await.unwrap_err();
-    assert!(matches!(error, ClientError::ScanInterrupted { .. }), "{error:?}");
+    assert!(matches!(error, ClientError::Unavailable { .. }), "{error:?}");
     assert_eq!(server.scans(), 5);
 
     let scan = respond(|nth, _| match nth {
