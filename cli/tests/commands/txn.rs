@@ -30,6 +30,25 @@ fn text_transactions() {
 }
 
 #[test]
+fn a_transaction_prints_the_undo_of_each_deleted_prefix() {
+    let server = Kvd::start();
+    server.insert(&[("a/1", "1"), ("b/1", "2"), ("c", "3"), ("d", "4")]);
+    let input = "version('c') = 0\n\n\ndel --prefix a/\ndel --prefix absent/\ndel c\ndel --prefix b/";
+    for (input, prefixes) in [(input, &["a/", "b/"][..]), ("\ndel --all", &[""])] {
+        let stderr = server.run_with_input(&["txn"], input.as_bytes()).stderr;
+        let commands = stderr.lines().filter_map(|line| line.split_once("kvctl revert "));
+        let commands = Vec::from_iter(commands.map(|(_, args)| Vec::from_iter(args.split(' '))));
+        assert_eq!(commands.len(), prefixes.len(), "{stderr}");
+        for (args, prefix) in commands.iter().zip(prefixes) {
+            assert_eq!(args[0], format!("'{prefix}'"));
+            let reverted = server.run(&["revert", prefix, args[1], args[2], "--yes"]);
+            assert_eq!(reverted.code, Some(0), "{reverted:?}");
+        }
+        server.run(&["scan"]).is(0, "a/1\t1\nb/1\t2\nd\t4\n");
+    }
+}
+
+#[test]
 fn json_of_transactions() {
     let server = Kvd::start();
     let input = "create('k') = 0\n\nput --base64 aw== AP8=\nget k\ndel absent";

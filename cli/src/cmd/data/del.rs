@@ -108,12 +108,17 @@ async fn delete_range(context: &Context, key: Vec<u8>, args: DelArgs) -> Result<
         .progress
         .set(format!("{} keys were deleted", json.deleted));
     show(context, &json)?;
-    if let Some(prefix) = prefix.filter(|_| json.deleted > 0)
-        && let Some(command) = undo_command(context, prefix, revision - 1).await
-    {
-        nezha_support::errln!("to undo this and all later writes to the prefix: {command}");
+    if let Some(prefix) = prefix.filter(|_| json.deleted > 0) {
+        print_undo(context, prefix, revision).await;
     }
     Ok(())
+}
+
+/// Prints the command that undoes the delete of `prefix` at `revision`, if the history has the values.
+pub async fn print_undo(context: &Context, prefix: Vec<u8>, revision: u64) {
+    if let Some(command) = undo_command(context, prefix, revision - 1).await {
+        nezha_support::errln!("to undo this and all later writes to the prefix: {command}");
+    }
 }
 
 /// Returns the command that reverts `prefix` to `revision`, if the user can read it at this revision.

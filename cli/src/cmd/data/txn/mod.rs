@@ -5,11 +5,14 @@ mod text;
 use std::path::PathBuf;
 
 use clap::Args;
+use nezha_api::etcd::request_op::Request;
 use nezha_api::etcd::response_op::Response;
-use nezha_api::etcd::{KeyValue, TxnResponse};
+use nezha_api::etcd::{KeyValue, TxnRequest, TxnResponse};
+use nezha_api::prefix_range;
 use nezha_api::v1::Row;
 use serde::Serialize;
 
+use super::del::{print_undo, selects_all};
 use super::scan::Printer;
 use crate::args::Format;
 use crate::context::Context;
@@ -41,6 +44,7 @@ Strings with spaces need quotes. Double quotes allow \\n, \\r, \\t, \\0, \\xNN, 
 
 Prints SUCCESS or FAILURE, and after a blank line the result of each request. Exits with 1 if a
 comparison is false; the second list of requests has then run.
+Like `kvctl del`, prints the command that undoes the delete of a prefix to stderr.
 JSON keys: succeeded, responses (request, and rows of get or deleted of del), cluster_id, node_id, term,
 revision.";
 
@@ -81,8 +85,10 @@ pub async fn run(context: &Context, args: TxnArgs) -> Result<(), CliError> {
     let input = input.map_err(CliError::io(format!("read {name}")))?;
     context.progress.clear();
     let request = text::parse(&input).map_err(|error| CliError::Usage(format!("{name}: {error}")))?;
-    let response = context.client.txn(request).await?;
+    let response = context.client.txn(request.clone()).await?;
     let succeeded = response.succeeded;
+    let revision = response.header.map_or(0, |header| header.revision);
+    let prefixes = deleted_prefixes(&request, &response);
     match context.plain_format() {
         format @ (Format::Json | Format::Jsonl) => print_json(format, &to_json(context.encoding, response))?,
         Format::Simple | Format::Table => match print_text(context, response) {
@@ -91,6 +97,10 @@ pub async fn run(context: &Context, args: TxnArgs) -> Result<(), CliError> {
             printed => printed?,
         },
     }
+    context.progress.set("the transaction has run");
+    for prefix in prefixes {
+        print_undo(context, prefix, revision.cast_unsigned()).await;
+    }
     if succeeded {
         Ok(())
     } else {
@@ -98,6 +108,31 @@ pub async fn run(context: &Context, args: TxnArgs) -> Result<(), CliError> {
             "condition not met: a comparison is false".into(),
         ))
     }
+}
+
+/// Returns the prefixes under which the transaction has deleted keys.
+fn deleted_prefixes(request: &TxnRequest, response: &TxnResponse) -> Vec<Vec<u8>> {
+    let requests = if response.succeeded {
+        &request.success
+    } else {
+        &request.failure
+    };
+    let mut prefixes = Vec::new();
+    for (request, response) in requests.iter().zip(&response.responses) {
+        if let Some(Request::RequestDeleteRange(request)) = &request.request
+            && let Some(Response::ResponseDeleteRange(response)) = &response.response
+        {
+            let prefix = if selects_all(request) {
+                &[][..]
+            } else {
+                &request.key[..]
+            };
+            if response.deleted > 0 && prefix_range(prefix).1 == request.range_end {
+                prefixes.push(prefix.to_vec());
+            }
+        }
+    }
+    prefixes
 }
 
 fn print_text(context: &Context, response: TxnResponse) -> Result<(), CliError> {
