@@ -94,7 +94,7 @@ async fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
     {
         let progress = matches!(
             cli.command,
-            Command::Revert(_) | Command::Load(_) | Command::Import(_) | Command::Del(_)
+            Command::Revert(_) | Command::Load(_) | Command::Import(_) | Command::Del(_) | Command::Txn(_)
         )
         .then(|| progress.clone());
         tokio::spawn(exit_when_interrupted(interrupt, progress, writes));

@@ -1,7 +1,11 @@
 //! Goal: transactions and deletes of ranges have the documented output and exit codes.
 //! Method: the real binary against a real kvd.
 
-use crate::support::{Kvd, Server};
+use std::io::{Read, Write};
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::support::{Kvd, Server, command};
 
 const RENAME: &str = "\
 mod(\"user/1\") = \"2\"
@@ -46,6 +50,21 @@ fn a_transaction_prints_the_undo_of_each_deleted_prefix() {
         }
         server.run(&["scan"]).is(0, "a/1\t1\nb/1\t2\nd\t4\n");
     }
+}
+
+#[test]
+fn an_interrupt_during_the_output_reports_that_the_transaction_has_run() {
+    let server = Kvd::start();
+    // The output does not fit into the pipe.
+    let input = format!("\nput k {}\nget k", "v".repeat(2 << 20));
+    let args = ["--endpoints", &server.endpoint, "txn"];
+    let mut child = command(&args, &[]).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    let mut stdout = child.stdout.take().unwrap();
+    stdout.read_exact(&mut [0]).unwrap();
+    kill_process(Pid::from_child(&child), Signal::INT).unwrap();
+    let stderr = String::from_utf8(child.wait_with_output().unwrap().stderr).unwrap();
+    assert_eq!(stderr, "\ninterrupted; the transaction has run\n");
 }
 
 #[test]

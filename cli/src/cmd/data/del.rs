@@ -2,7 +2,7 @@ use clap::Args;
 use nezha_api::etcd::{DeleteRangeRequest, RangeRequest};
 use nezha_api::prefix_range;
 use nezha_api::v1::ScanRequest;
-use nezha_client::Condition;
+use nezha_client::{ClientError, Condition};
 use serde::Serialize;
 
 use super::put::condition_not_met;
@@ -109,38 +109,46 @@ async fn delete_range(context: &Context, key: Vec<u8>, args: DelArgs) -> Result<
         .set(format!("{} keys were deleted", json.deleted));
     show(context, &json)?;
     if let Some(prefix) = prefix.filter(|_| json.deleted > 0) {
-        print_undo(context, prefix, revision).await;
+        print_undo(context, &[prefix], revision).await;
     }
     Ok(())
 }
 
-/// Prints the command that undoes the delete of `prefix` at `revision`, if the history has the values.
-pub async fn print_undo(context: &Context, prefix: Vec<u8>, revision: u64) {
-    if let Some(command) = undo_command(context, prefix, revision - 1).await {
-        nezha_support::errln!("to undo this and all later writes to the prefix: {command}");
+/// Prints the command that undoes the delete of each prefix at `revision`, if the history has the values and
+/// the user can read them.
+pub async fn print_undo(context: &Context, prefixes: &[Vec<u8>], revision: u64) {
+    for prefix in prefixes {
+        let mut scan = context.client.scan(ScanRequest {
+            prefix: prefix.clone().into(),
+            revision: revision - 1,
+            keys_only: true,
+            limit_rows: 1,
+            ..ScanRequest::default()
+        });
+        match scan.next().await {
+            Ok(Some(_)) => {
+                let command = revert_command(context, prefix, revision - 1);
+                nezha_support::errln!("to undo this and all later writes to the prefix: {command}");
+            }
+            // Each further prefix would wait for another timeout.
+            Err(ClientError::Unavailable { .. }) => break,
+            Ok(None) | Err(_) => {}
+        }
     }
 }
 
-/// Returns the command that reverts `prefix` to `revision`, if the user can read it at this revision.
-async fn undo_command(context: &Context, prefix: Vec<u8>, revision: u64) -> Option<String> {
-    let (encoding, quoted) = context.encoding.for_shell(&prefix);
-    let mut scan = context.client.scan(ScanRequest {
-        prefix: prefix.into(),
-        revision,
-        keys_only: true,
-        limit_rows: 1,
-        ..ScanRequest::default()
-    });
-    scan.next().await.ok()??;
+/// Returns the command that reverts `prefix` to `revision`.
+fn revert_command(context: &Context, prefix: &[u8], revision: u64) -> String {
+    let (encoding, quoted) = context.encoding.for_shell(prefix);
     let mut options = format!("--revision {revision}{}", context.connection_args);
     if encoding != Encoding::Auto {
         options += &format!(" --encoding {}", encoding.name());
     }
-    Some(if quoted.starts_with("'-") {
+    if quoted.starts_with("'-") {
         format!("kvctl revert {options} -- {quoted}")
     } else {
         format!("kvctl revert {quoted} {options}")
-    })
+    }
 }
 
 fn show(context: &Context, json: &DelJson) -> Result<(), CliError> {

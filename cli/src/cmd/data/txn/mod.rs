@@ -44,7 +44,7 @@ Strings with spaces need quotes. Double quotes allow \\n, \\r, \\t, \\0, \\xNN, 
 
 Prints SUCCESS or FAILURE, and after a blank line the result of each request. Exits with 1 if a
 comparison is false; the second list of requests has then run.
-Like `kvctl del`, prints the command that undoes the delete of a prefix to stderr.
+For each deleted prefix, prints a command to stderr that reverts it, if the history has the values.
 JSON keys: succeeded, responses (request, and rows of get or deleted of del), cluster_id, node_id, term,
 revision.";
 
@@ -86,6 +86,7 @@ pub async fn run(context: &Context, args: TxnArgs) -> Result<(), CliError> {
     context.progress.clear();
     let request = text::parse(&input).map_err(|error| CliError::Usage(format!("{name}: {error}")))?;
     let response = context.client.txn(request.clone()).await?;
+    context.progress.set("the transaction has run");
     let succeeded = response.succeeded;
     let revision = response.header.map_or(0, |header| header.revision);
     let prefixes = deleted_prefixes(&request, &response);
@@ -97,10 +98,7 @@ pub async fn run(context: &Context, args: TxnArgs) -> Result<(), CliError> {
             printed => printed?,
         },
     }
-    context.progress.set("the transaction has run");
-    for prefix in prefixes {
-        print_undo(context, prefix, revision.cast_unsigned()).await;
-    }
+    print_undo(context, &prefixes, revision.cast_unsigned()).await;
     if succeeded {
         Ok(())
     } else {
