@@ -12,7 +12,7 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use crate::harness::collection::{
-    GcRequests, SEGMENT_BYTES, assert_filled, collect, collect_all, fill, fill_value, jobs, logged,
+    GcRequests, SEGMENT_BYTES, assert_filled, collect, collect_all, fill, fill_value, jobs, logged, run,
     with_small_segments,
 };
 use crate::harness::load::{Ledger, assert_same_on_every_node};
@@ -288,4 +288,24 @@ fn a_requested_run_includes_the_active_log_segment() {
         assert_filled(&cluster, 1, 300, 4).await;
     });
     cluster.kill_and_check();
+}
+
+/// Regression: the status reported a failed job until the next request or restart.
+#[test]
+fn a_successful_job_clears_the_last_error() {
+    let cluster = with_small_segments(Cluster::new(1), &["--history=off"]).start_and_serve();
+    let values = cluster.nodes[0].dir.join("store-1/values");
+    block_on(async {
+        fill(&cluster, 1, 300, 1..=1).await;
+        std::fs::remove_dir(&values).unwrap();
+        assert_ne!(run(&cluster, 0).await.last_error, "");
+        std::fs::create_dir(&values).unwrap();
+        fill(&cluster, 1, 300, 2..=4).await;
+        let conn = cluster.nodes[0].conn();
+        eventually("a status without an error", SERVING_PATIENCE, || async {
+            let error = conn.gc_status().await.map_err(|s| s.to_string())?.last_error;
+            error.is_empty().then_some(()).ok_or(error)
+        })
+        .await;
+    });
 }

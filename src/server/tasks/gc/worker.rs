@@ -179,7 +179,13 @@ impl GcWorker {
                 }
                 let Some(limits) = self.job_limits() else { break };
                 match self.run_next_job(limits).await {
-                    Ok(true) => {}
+                    Ok(true) => {
+                        // The caller of a requested run reads its errors at the end.
+                        let mut state = self.state();
+                        if !state.requested {
+                            state.last_error = None;
+                        }
+                    }
                     Ok(false) => {
                         // A request may have arrived during the planning.
                         let mut state = self.state();
