@@ -45,7 +45,7 @@ impl Encoding {
             Encoding::Base64 => BASE64_STANDARD
                 .decode(text)
                 .map_err(|error| invalid(&error.to_string())),
-            Encoding::Escape => unescape(text).map_err(invalid),
+            Encoding::Escape => unescape(text, |_| None).map_err(invalid),
         }
     }
 
@@ -99,11 +99,14 @@ pub fn quote(text: &str) -> String {
 
 /// Encodes a value for a terminal: unchanged if it is printable text with lines and tabs, otherwise escaped.
 pub fn for_terminal(bytes: &[u8]) -> String {
+    as_text(bytes).map_or_else(|| escape(bytes), str::to_owned)
+}
+
+/// Returns the text if it is UTF-8, and its only control characters are tabs and the ends of lines.
+pub fn as_text(bytes: &[u8]) -> Option<&str> {
     let is_printable = |line: &str| line.split('\t').all(|part| printable(part.as_bytes()).is_some());
-    match str::from_utf8(bytes) {
-        Ok(text) if text.lines().all(is_printable) => text.to_owned(),
-        _ => escape(bytes),
-    }
+    let text = str::from_utf8(bytes).ok()?;
+    text.lines().all(is_printable).then_some(text)
 }
 
 /// Returns the text if it is UTF-8 without control characters.
@@ -152,13 +155,23 @@ fn escape(bytes: &[u8]) -> String {
 }
 
 /// Decodes `\xNN`, `\0`, `\n`, `\r`, `\t`, `\\` and `\"`.
-pub fn unescape(text: &str) -> Result<Vec<u8>, &'static str> {
+///
+/// `other` adds escapes. It receives the text after a backslash, and returns the bytes and the further text.
+pub fn unescape(
+    text: &str,
+    other: impl Fn(&str) -> Option<(Vec<u8>, &str)>,
+) -> Result<Vec<u8>, &'static str> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut chars = text.chars();
     while let Some(c) = chars.next() {
         if c != '\\' {
             let mut buffer = [0; 4];
             bytes.extend_from_slice(c.encode_utf8(&mut buffer).as_bytes());
+            continue;
+        }
+        if let Some((decoded, rest)) = other(chars.as_str()) {
+            bytes.extend(decoded);
+            chars = rest.chars();
             continue;
         }
         match chars.next() {

@@ -6,7 +6,7 @@ use clap::{ArgMatches, Command, CommandFactory};
 use crate::cmd::Cli;
 
 /// The first command of each group, and its heading.
-const GROUPS: [(&str, &str); 8] = [
+const GROUPS: [(&str, &str); 9] = [
     ("put", "Read and write keys"),
     ("watch", "Coordinate programs"),
     ("history", "Undo mistakes"),
@@ -15,6 +15,7 @@ const GROUPS: [(&str, &str); 8] = [
     ("member", "Change the cluster"),
     ("user", "Control access"),
     ("check", "Maintain the storage"),
+    ("completion", "Set up kvctl"),
 ];
 
 /// Words of a command line of etcdctl that kvctl rejects, and the next step. The first match counts.
@@ -24,7 +25,7 @@ const ETCDCTL: [(&str, &str); 19] = [
     ("get --keys-only", "use `kvctl scan PREFIX --keys-only`"),
     ("get --limit", "use `kvctl scan PREFIX --limit N`"),
     ("get --print-value-only", "`kvctl get KEY` prints only the value"),
-    ("del --from-key", "use `kvctl del KEY --range ''`"),
+    ("del --from-key", "use `kvctl del KEY --range '' --all`"),
     ("watch --prefix", "`kvctl watch PREFIX` watches a prefix"),
     ("watch --prev-kv", "use `kvctl watch PREFIX --prev-value`"),
     ("endpoint health", "use `kvctl health`"),
@@ -52,13 +53,29 @@ const ETCDCTL: [(&str, &str); 19] = [
 /// Parses the arguments of this process. Exits after `--help` and after an error.
 pub fn parse() -> ArgMatches {
     let command = nezha_support::manual::join_help_lines(group(Cli::command()));
-    command.try_get_matches().unwrap_or_else(|error| {
-        let Some((words, advice)) = find_etcdctl_words(&error) else {
-            error.exit()
-        };
-        let text = format!("`{words}` belongs to etcdctl: {advice}\n");
-        clap::Error::raw(ErrorKind::InvalidSubcommand, text).exit()
-    })
+    command
+        .try_get_matches_from(crate::cmd::bench::translated_args())
+        .unwrap_or_else(|error| match explain(&error) {
+            Some(text) => clap::Error::raw(error.kind(), text + "\n").exit(),
+            None => error.exit(),
+        })
+}
+
+/// Returns a better message for a mistake that users of other programs make.
+fn explain(error: &clap::Error) -> Option<String> {
+    if let Some((words, advice)) = find_etcdctl_words(error) {
+        return Some(format!("`{words}` belongs to etcdctl: {advice}"));
+    }
+    let argument = error.get(ContextKind::InvalidArg)?.to_string();
+    match (error.kind(), argument.as_str()) {
+        (ErrorKind::MissingRequiredArgument, "<VALUE>") => Some(
+            "missing VALUE: `kvctl put KEY -` reads stdin, and `kvctl put KEY @FILE` reads a file".into(),
+        ),
+        (ErrorKind::UnknownArgument, "-o" | "--output" | "--format" | "--json") => Some(format!(
+            "unexpected argument '{argument}': -w selects the format, as in `-w json`"
+        )),
+        _ => None,
+    }
 }
 
 /// Replaces clap's list of commands, which has only one heading.
@@ -70,7 +87,11 @@ fn group(command: Command) -> Command {
             let style = command.get_styles().get_header();
             list += &format!("\n{style}{heading}:{style:#}\n");
         }
-        list += &format!("  {name:<10} {about}\n");
+        let aliases = String::from_iter(
+            each.get_visible_aliases()
+                .map(|alias| format!(" (also: {alias})")),
+        );
+        list += &format!("  {name:<10} {about}{aliases}\n");
     }
     command
         .mut_subcommands(|each| each.hide(true))

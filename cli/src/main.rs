@@ -10,6 +10,8 @@ mod help;
 mod output;
 mod password;
 mod past;
+mod table;
+mod terminal;
 mod tls;
 
 use std::process::ExitCode;
@@ -25,6 +27,9 @@ use cmd::{Cli, Command, admin, auth, data};
 use context::{Context, Progress};
 use error::{CliError, Exit};
 
+/// Maximum wait for blocking tasks at the exit, such as the deletion of an unfinished file.
+const SHUTDOWN_WAIT: Duration = Duration::from_millis(500);
+
 fn main() -> ExitCode {
     nezha_support::manual::write_if_requested(Cli::command);
     let matches = help::parse();
@@ -34,7 +39,10 @@ fn main() -> ExitCode {
     let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build();
     signals::unblock_stop_signals();
     let runtime = runtime.expect("starting threads failed");
-    match runtime.block_on(run(cli, &matches)) {
+    let result = runtime.block_on(run(cli, &matches));
+    // The lookup of an advertised name may still wait for a DNS server.
+    runtime.shutdown_timeout(SHUTDOWN_WAIT);
+    match result {
         Ok(code) => code,
         Err(error) if error.is_broken_pipe() => ExitCode::from(Exit::Ok as u8),
         Err(error) => {
@@ -48,6 +56,10 @@ fn main() -> ExitCode {
 }
 
 async fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
+    if let Command::Local(command) = &cli.command {
+        cmd::local::run(command, cli.global.format, Cli::command())?;
+        return Ok(ExitCode::SUCCESS);
+    }
     // Prompts come first, so that their time does not count toward the timeout.
     let credentials = cli.global.login.credentials()?;
     let new_password = match &cli.command {
@@ -72,6 +84,8 @@ async fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
         Command::Role(command) => command.writes(),
         Command::Auth(command) => command.writes(),
         Command::Get(_)
+        | Command::Ttl(_)
+        | Command::Local(_)
         | Command::History(_)
         | Command::Diff(_)
         | Command::Backup(_)
@@ -125,10 +139,12 @@ async fn run_command(
     new_password: Option<&str>,
 ) -> Result<ExitCode, CliError> {
     let result = match command {
+        Command::Local(_) => unreachable!("local commands run without a context"),
         Command::Watch(args) => return data::watch::run(context, args).await,
         Command::Lock(args) => return data::lock::run(context, args).await,
         Command::Put(args) => data::put::run(context, args).await,
         Command::Get(args) => data::get::run(context, args).await,
+        Command::Ttl(args) => data::lease::ttl::run(context, args).await,
         Command::Del(args) => data::del::run(context, args).await,
         Command::Scan(args) => data::scan::run(context, args).await,
         Command::Ls(args) => data::tree::ls(context, args).await,

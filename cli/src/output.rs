@@ -4,8 +4,6 @@ use std::collections::BTreeSet;
 use std::io::{self, IsTerminal, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use comfy_table::Table;
-use comfy_table::presets::{NOTHING, UTF8_FULL_CONDENSED};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use nezha_api::etcd;
 use nezha_api::v1::{KeyMetadata, ResponseHeader, Row};
@@ -17,9 +15,8 @@ use crate::args::Format;
 use crate::context::Context;
 use crate::encoding::Encoding;
 use crate::error::CliError;
-
-/// Maximum bytes of a value on a terminal.
-const TERMINAL_VALUE_BYTES: usize = 200;
+pub use crate::table::format_table;
+use crate::terminal;
 
 /// Whether [`print`] has found that stdout has no reader.
 static IS_CLOSED: AtomicBool = AtomicBool::new(false);
@@ -123,29 +120,6 @@ pub fn show_list(
     }
 }
 
-/// Formats a table: with borders for `table`, aligned columns for `simple`. Ends with a newline.
-pub fn format_table(format: Format, header: &[&str], rows: Vec<Vec<String>>) -> String {
-    let mut table = Table::new();
-    table.load_style(if format == Format::Table {
-        UTF8_FULL_CONDENSED
-    } else {
-        NOTHING
-    });
-    table.set_header(header.to_vec());
-    table.add_rows(rows);
-    if format != Format::Table {
-        for column in table.column_iter_mut() {
-            column.set_padding((0, 2));
-        }
-    }
-    let mut text = String::new();
-    for line in table.lines() {
-        text.push_str(line.trim_end());
-        text.push('\n');
-    }
-    text
-}
-
 /// Returns a bar that is visible only on a terminal, and disappears when it is dropped.
 pub fn progress_bar(context: &Context, template: &str, length: u64) -> ProgressBar {
     if !context.stderr_is_terminal {
@@ -216,6 +190,12 @@ pub struct ValueJson {
     value: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     value_encoding: Option<&'static str>,
+    /// Replaces a value that is too long for the terminal. A program could mistake a part for the value.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_omitted: Option<String>,
+    /// The size of a value that was not read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value_bytes: Option<u64>,
     create_revision: u64,
     mod_revision: u64,
     version: u64,
@@ -225,11 +205,19 @@ pub struct ValueJson {
 
 impl ValueJson {
     /// `value` is `None` if only the metadata was read.
-    pub fn new(value: Option<&[u8]>, metadata: KeyMetadata) -> ValueJson {
+    pub fn new(mut value: Option<&[u8]>, metadata: KeyMetadata) -> ValueJson {
+        let value_omitted = value.take_if(|value| terminal::is_too_long(value)).map(|value| {
+            format!(
+                "{} is too long for a terminal: use a pipe",
+                format_bytes(value.len() as u64)
+            )
+        });
         let (value, value_encoding) = value.map(|value| Encoding::Auto.json(value)).unzip();
         ValueJson {
+            value_bytes: metadata.value_bytes.filter(|_| value.is_none()),
             value,
             value_encoding,
+            value_omitted,
             create_revision: metadata.create_revision,
             mod_revision: metadata.mod_revision,
             version: metadata.version,
@@ -264,20 +252,11 @@ pub fn metadata(pair: &etcd::KeyValue) -> KeyMetadata {
         mod_revision: pair.mod_revision.cast_unsigned(),
         version: pair.version.cast_unsigned(),
         lease: pair.lease,
+        value_bytes: None,
     }
 }
 
 /// Formats a lease id as hexadecimal digits.
 pub fn lease_id(id: i64) -> String {
     format!("{id:016x}")
-}
-
-/// Formats a value on one line, truncated on a terminal.
-pub fn format_value(value: &[u8], is_terminal: bool) -> String {
-    if is_terminal && value.len() > TERMINAL_VALUE_BYTES {
-        let head = Encoding::Auto.encode(&value[..TERMINAL_VALUE_BYTES]);
-        format!("{head}... ({})", format_bytes(value.len() as u64))
-    } else {
-        Encoding::Auto.encode(value)
-    }
 }

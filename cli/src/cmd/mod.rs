@@ -5,6 +5,7 @@ pub mod auth;
 pub mod backup;
 pub mod bench;
 pub mod data;
+pub mod local;
 
 use clap::{Parser, Subcommand};
 
@@ -55,31 +56,35 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Write a key
+    #[command(visible_alias = "set")]
     Put(data::put::PutArgs),
     /// Read a key
     Get(data::get::GetArgs),
-    /// Delete a key, a prefix or a range, and print the number of deleted keys
+    /// Delete a key, a prefix or a range
+    #[command(visible_alias = "delete")]
     Del(data::del::DelArgs),
+    /// Show the time until a key expires
+    Ttl(data::lease::ttl::TtlArgs),
     /// List keys and values in key order
     Scan(data::scan::ScanArgs),
     /// List one level of a tree of keys
     #[command(after_help = data::tree::LS_EXAMPLES)]
     Ls(data::tree::LsArgs),
-    /// Show the number and size of the keys below a prefix, the largest subtree first
+    /// Show the number and size of the keys in each subtree of a prefix
     #[command(after_help = data::tree::DU_EXAMPLES)]
     Du(data::tree::DuArgs),
     /// Compare keys, and run one of two lists of requests atomically
     Txn(data::txn::TxnArgs),
-    /// Print each change of the keys with a prefix, or run a command for it
+    /// Print each change below a prefix, or run a command for it
     Watch(data::watch::WatchArgs),
-    /// Grant, renew, list and revoke leases, which delete their keys when they end
+    /// Grant, renew, list and revoke leases, which let keys expire
     #[command(subcommand)]
     Lease(data::lease::LeaseCommand),
     /// Run a command while holding a lock
     Lock(data::lock::LockArgs),
     /// List the past versions of a key
     History(data::history::HistoryArgs),
-    /// List the keys with a prefix that have changed since a past time or revision
+    /// List the keys that have changed since a past time or revision
     Diff(data::undo::diff::DiffArgs),
     /// Restore the keys with a prefix to a past time or revision
     Revert(data::undo::revert::RevertArgs),
@@ -128,4 +133,6 @@ pub enum Command {
     Gc(admin::gc::GcCommand),
     /// Purge the Raft log of each endpoint
     Purge(admin::purge::PurgeArgs),
+    #[command(flatten)]
+    Local(local::LocalCommand),
 }

@@ -229,7 +229,19 @@ fn the_help_groups_the_commands_and_each_has_examples() {
 }
 
 #[test]
-fn a_command_of_etcdctl_names_its_replacement() {
+fn completion_and_version_need_no_login() {
+    let run = |args: &[&str]| kvctl(args, &[("KVCTL_USER", "alice")], b"");
+    run(&["version"]).is(0, run(&["--version"]).text());
+    let share = tempfile::tempdir().unwrap();
+    run(&["--write-manual", share.path().to_str().unwrap()]).is(0, "");
+    let packaged = share.path().join("bash-completion/completions/kvctl.bash");
+    let packaged = std::fs::read_to_string(packaged).unwrap();
+    assert!(packaged.contains("--keys-only"));
+    run(&["completion", "bash"]).is(0, &packaged);
+}
+
+#[test]
+fn a_command_of_another_program_names_its_replacement() {
     for (line, advice) in [
         ("get user/ --prefix", "`kvctl scan PREFIX`"),
         ("get --limit=5 user/", "`kvctl scan PREFIX --limit N`"),
@@ -238,6 +250,9 @@ fn a_command_of_etcdctl_names_its_replacement() {
         ("snapshot save file", "`kvctl backup save FILE`"),
         ("check perf", "`kvctl bench`"),
         ("put snapshot value --unknown", "unexpected argument '--unknown'"),
+        ("put k", "`kvctl put KEY -` reads stdin"),
+        ("get k -o json", "`-w json`"),
+        ("status -o json", "`-w json`"),
         ("statsu", "'status'"),
     ] {
         let output = kvctl(&Vec::from_iter(line.split(' ')), &[], b"");

@@ -107,3 +107,21 @@ fn a_keep_alive_renews_until_the_lease_ends() {
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert!(stderr.contains("not found"), "{stderr}");
 }
+
+#[test]
+fn ttl_of_a_key() {
+    let server = Kvd::start();
+    server.run(&["set", "k", "v"]).is(0, "OK\n");
+    server.run(&["ttl", "k"]).is(0, "the key does not expire\n");
+    server.run(&["put", "k", "v", "--ttl", "1h"]);
+    assert!(
+        server
+            .run(&["ttl", "k"])
+            .text()
+            .ends_with(" s of 3600 s remain\n")
+    );
+    let json = server.run(&["ttl", "k", "-w", "json"]).json();
+    assert!((1..=3600).contains(&json["ttl"].as_i64().unwrap()), "{json}");
+    server.run(&["delete", "k"]).is(0, "1\n");
+    server.run(&["ttl", "k"]).is(1, "");
+}

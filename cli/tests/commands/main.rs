@@ -14,6 +14,7 @@ mod lease;
 mod load;
 mod login;
 mod support;
+mod terminal;
 mod tree;
 mod txn;
 mod undo;

@@ -7,7 +7,8 @@ use std::{env, fs, io};
 
 use clap::Command;
 use clap::error::ErrorKind;
-use clap_complete::Shell;
+use clap_complete::Generator;
+pub use clap_complete::Shell;
 use clap_mangen::Man;
 use clap_mangen::roff::{Roff, roman};
 
@@ -45,9 +46,16 @@ pub fn join_help_lines(mut command: Command) -> Command {
     command.mut_subcommands(join_help_lines)
 }
 
-fn write(command: Command, dir: &Path) -> io::Result<()> {
+/// Returns the script that completes the commands and options of a program in `shell`.
+pub fn completion(command: Command, shell: Shell) -> Vec<u8> {
     let name = command.get_name().to_owned();
-    // `--help` omits the options for tuning.
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut with_all_options(command), name, &mut script);
+    script
+}
+
+/// Builds the command with the options for tuning, which `--help` omits.
+fn with_all_options(command: Command) -> Command {
     let mut command = command.disable_help_subcommand(true).mut_args(|arg| {
         if arg.is_hide_set() {
             arg.hide(false).help_heading("Tuning")
@@ -56,14 +64,21 @@ fn write(command: Command, dir: &Path) -> io::Result<()> {
         }
     });
     command.build();
+    command
+}
+
+fn write(command: Command, dir: &Path) -> io::Result<()> {
+    let name = command.get_name().to_owned();
     let create = |folder| fs::create_dir_all(dir.join(folder)).map(|()| dir.join(folder));
     for (shell, folder) in [
         (Shell::Bash, "bash-completion/completions"),
         (Shell::Zsh, "zsh/vendor-completions"),
         (Shell::Fish, "fish/vendor_completions.d"),
     ] {
-        clap_complete::generate_to(shell, &mut command, &name, create(folder)?)?;
+        let path = create(folder)?.join(shell.file_name(&name));
+        fs::write(path, completion(command.clone(), shell))?;
     }
+    let command = with_all_options(command);
     write_man_pages(&command, &create("man/man1")?)?;
     fs::write(dir.join(format!("{name}-options.md")), markdown::page(&command))
 }

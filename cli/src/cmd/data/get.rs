@@ -9,12 +9,13 @@ use serde::Serialize;
 
 use crate::args::{Consistency, Format};
 use crate::context::Context;
-use crate::encoding::{Encoding, for_terminal};
+use crate::encoding::for_terminal;
 use crate::error::CliError;
 use crate::output::{
     HeaderJson, KeyJson, ValueJson, format_bytes, format_table, print, print_json, print_line,
 };
 use crate::past::PastArgs;
+use crate::terminal::{format_value, is_too_long};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -27,6 +28,8 @@ Examples:
   kvctl --encoding hex get 00ff
 
 Prints the bytes of the value. On a terminal, adds a newline, and escapes a value with control characters.
+A terminal shows only the start of a binary value above 1 KiB or a text above 64 KiB, and JSON then has
+value_omitted instead of value.
 Exits with 1 if the key does not exist.
 JSON keys: found, key, key_encoding, value, value_encoding, create_revision, mod_revision, version,
 lease (if the key has one), cluster_id, node_id, leader_id, term, revision.";
@@ -67,6 +70,7 @@ struct GetJson {
 
 /// Reads one key.
 pub async fn run(context: &Context, args: GetArgs) -> Result<(), CliError> {
+    args.output.as_deref().map_or(Ok(()), check_file_name)?;
     let key = context.key(&args.key)?;
     let revision = args.past.revision(context).await?;
     let result = context
@@ -97,7 +101,7 @@ pub async fn run(context: &Context, args: GetArgs) -> Result<(), CliError> {
                 found.metadata.mod_revision.to_string(),
                 found.metadata.version.to_string(),
                 format_bytes(found.value.len() as u64),
-                Encoding::Auto.encode(&found.value),
+                format_value(&found.value),
             ];
             print(
                 format_table(
@@ -117,6 +121,20 @@ pub async fn run(context: &Context, args: GetArgs) -> Result<(), CliError> {
     }
 }
 
+/// Rejects the values of `-o` that mean a format or stdout in other programs.
+fn check_file_name(path: &Path) -> Result<(), CliError> {
+    let name = path.to_string_lossy();
+    let advice = match &*name {
+        "json" | "jsonl" | "table" | "simple" => format!("use `-w {name}` for this format"),
+        "yaml" | "wide" => "use `-w json` or `-w table` for a format".into(),
+        "-" => "omit it to write to stdout".into(),
+        _ => return Ok(()),
+    };
+    Err(CliError::Usage(format!(
+        "-o names a file: {advice}, or use `-o ./{name}` for this file"
+    )))
+}
+
 fn print_value(
     context: &Context,
     args: &GetArgs,
@@ -126,7 +144,11 @@ fn print_value(
     if args.with_key {
         print(format!("{}\n", context.encoding.encode(key)).as_bytes())?;
     }
-    if context.stdout_is_terminal {
+    if is_too_long(&found.value) {
+        print_line(&format_value(&found.value))?;
+        nezha_support::errln!("the value is too long for a terminal: use -o FILE, or a pipe");
+        Ok(())
+    } else if context.stdout_is_terminal {
         print_line(&for_terminal(&found.value))
     } else {
         print(&found.value)

@@ -1,15 +1,18 @@
 use std::io::{self, BufWriter, Write};
 
 use clap::Args;
+use nezha_api::errors::Reason;
 use nezha_api::v1::{Row, ScanRequest};
+use nezha_client::ClientError;
 use serde::Serialize;
 
 use crate::args::{Consistency, Format};
 use crate::context::Context;
 use crate::encoding::Encoding;
 use crate::error::CliError;
-use crate::output::{RowJson, format_bytes, format_value};
+use crate::output::{RowJson, format_bytes};
 use crate::past::PastArgs;
+use crate::terminal::{self, format_value, wrap};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -23,10 +26,12 @@ Prints the rows of one consistent state as they arrive. The default limit is 100
 and none otherwise.
 The simple format is key, tab, value, with one row per line; unprintable bytes are escaped.
 JSON keys of a row: key, key_encoding, value, value_encoding, create_revision, mod_revision, version,
-lease (if the key has one).";
+lease (if the key has one). With --keys-only, value_bytes replaces the value.";
 
 /// Default limit on rows on a terminal.
 const TERMINAL_LIMIT: u64 = 100;
+/// Columns for the key in a table, unless the terminal is narrow.
+const KEY_WIDTH: usize = 32;
 
 /// Arguments of `kvctl scan`.
 #[derive(Debug, Args)]
@@ -86,7 +91,7 @@ pub async fn run(context: &Context, args: ScanArgs) -> Result<(), CliError> {
                 // Print received rows before waiting for more.
                 if scan.buffered() == 0 {
                     printer.flush()?;
-                    let text = continuation(context, &args, revision, &row.key);
+                    let text = continuation(context, &args, scan.position().revision, &row.key);
                     context
                         .progress
                         .set(format!("more rows may exist; to continue: {text}"));
@@ -100,7 +105,19 @@ pub async fn run(context: &Context, args: ScanArgs) -> Result<(), CliError> {
     if let Err(error) = result {
         printer.flush()?;
         if let Some(key) = &last_key {
-            nezha_support::errln!("to continue: {}", continuation(context, &args, revision, key));
+            let is_compacted = matches!(
+                error,
+                ClientError::ScanInterrupted {
+                    is_compacted: true,
+                    ..
+                }
+            ) || error.reason() == Some(Reason::RevisionCompacted);
+            let (hint, revision) = if is_compacted {
+                ("to continue in the current state", 0)
+            } else {
+                ("to continue", scan.position().revision)
+            };
+            nezha_support::errln!("{hint}: {}", continuation(context, &args, revision, key));
         }
         return Err(error.into());
     }
@@ -141,7 +158,7 @@ pub struct Printer {
     format: Format,
     encoding: Encoding,
     keys_only: bool,
-    is_terminal: bool,
+    key_width: usize,
     rows: u64,
 }
 
@@ -152,7 +169,7 @@ impl Printer {
             format: context.plain_format(),
             encoding: context.encoding,
             keys_only,
-            is_terminal: context.stdout_is_terminal,
+            key_width: terminal::width().map_or(KEY_WIDTH, |width| KEY_WIDTH.min(width / 5)),
             rows: 0,
         }
     }
@@ -196,44 +213,35 @@ impl Printer {
                     self.out,
                     "{}\t{}",
                     self.encoding.encode(&row.key),
-                    format_value(&row.value, self.is_terminal)
+                    format_value(&row.value)
                 )
             }
-            // Fixed column widths, because rows are printed before all are known.
             Format::Table => {
                 if self.rows == 0 {
-                    let (size, value) = if self.keys_only {
-                        ("", "")
-                    } else {
-                        ("SIZE", "VALUE")
-                    };
-                    let line = format!(
-                        "{:<32} {:>12} {:>8} {size:>9}  {value}",
-                        "KEY", "REVISION", "VERSION"
-                    );
-                    writeln!(self.out, "{}", line.trim_end())?;
+                    self.write_cells(["KEY", "REVISION", "VERSION", "SIZE", "VALUE"])?;
                 }
                 let metadata = row.metadata.unwrap_or_default();
-                let (size, value) = if self.keys_only {
-                    (String::new(), String::new())
-                } else {
-                    (
-                        format_bytes(row.value.len() as u64),
-                        format_value(&row.value, self.is_terminal),
-                    )
-                };
-                let line = format!(
-                    "{:<32} {:>12} {:>8} {size:>9}  {value}",
-                    self.encoding.encode(&row.key),
-                    metadata.mod_revision,
-                    metadata.version
-                );
-                writeln!(self.out, "{}", line.trim_end())
+                self.write_cells([
+                    &self.encoding.encode(&row.key),
+                    &metadata.mod_revision.to_string(),
+                    &metadata.version.to_string(),
+                    &format_bytes(row.value.len() as u64),
+                    &format_value(&row.value),
+                ])
             }
             Format::Json | Format::Jsonl => {
                 self.write_json(&RowJson::new(self.encoding, row, self.keys_only))
             }
         }
+    }
+
+    /// Writes a row of the table. The widths are fixed, because rows are printed before all are known.
+    fn write_cells(&mut self, [key, revision, version, size, value]: [&str; 5]) -> io::Result<()> {
+        let mut line = format!("{key:<0$} {revision:>12} {version:>8}", self.key_width);
+        if !self.keys_only {
+            line += &format!(" {size:>9}  {value}");
+        }
+        writeln!(self.out, "{}", wrap(line.trim_end()))
     }
 
     fn write_json(&mut self, json: &impl Serialize) -> io::Result<()> {

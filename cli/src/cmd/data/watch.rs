@@ -13,10 +13,9 @@ use tokio::process::Command;
 use crate::args::Format;
 use crate::context::Context;
 use crate::error::{CliError, exit_code_of};
-use crate::output::{
-    KeyJson, ValueJson, end_if_stdout_closed, format_value, metadata, print_json, print_line,
-};
+use crate::output::{KeyJson, ValueJson, end_if_stdout_closed, metadata, print_json, print_line};
 use crate::password::PASSWORD_VARIABLE;
+use crate::terminal::format_value;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -150,7 +149,7 @@ impl ShownEvent {
             };
             return print_json(format, &json);
         }
-        let value = |kv: &KeyValue| format_value(&kv.value, context.stdout_is_terminal);
+        let value = |kv: &KeyValue| format_value(&kv.value);
         let mut columns = vec![
             self.kv.mod_revision.to_string(),
             self.type_name().to_owned(),

@@ -4,7 +4,7 @@ mod fake;
 mod kvd;
 
 use std::io::Write;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use nezha_jepsen::cluster::programs::program;
 
@@ -101,6 +101,19 @@ pub fn kvctl(args: &[&str], env: &[(&str, &str)], input: &[u8]) -> Output {
         stdout: output.stdout,
         stderr: String::from_utf8(output.stderr).unwrap(),
     }
+}
+
+/// Starts kvctl on a terminal, which `script` of util-linux provides. A shell reads `args`.
+pub fn on_terminal(server: &Kvd, columns: usize, args: &str) -> Child {
+    let line = format!("stty rows 24 cols {columns}; exec \"$KVCTL\" {args}");
+    Command::new("script")
+        .args(["-qefc", &line, "/dev/null"])
+        .env("KVCTL", program("kvctl"))
+        .envs([("KVCTL_ENDPOINTS", server.endpoint()), ("SHELL", "/bin/sh")])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap()
 }
 
 /// Returns an address with a closed port. Other tests do not use this host, so that none of their servers

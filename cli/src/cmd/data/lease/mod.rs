@@ -1,3 +1,7 @@
+//! `kvctl lease` and `kvctl ttl`
+
+pub mod ttl;
+
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
@@ -39,7 +43,7 @@ pub enum LeaseCommand {
     #[command(after_help = "Examples:\n  kvctl lease list\n  kvctl lease list -w jsonl\n\nJSON keys: id.")]
     List,
     /// Show the remaining time of a lease
-    #[command(after_help = TIME_TO_LIVE_EXAMPLES)]
+    #[command(after_help = TIME_TO_LIVE_EXAMPLES, aliases = ["timetolive", "ttl"])]
     TimeToLive {
         /// Id of the lease
         #[arg(value_parser = parse_id)]
@@ -170,7 +174,7 @@ async fn time_to_live(context: &Context, id: i64, keys: bool) -> Result<(), CliE
     if found.ttl < 0 {
         return Err(not_found(id));
     }
-    let mut text = format!("{} s of {} s remain", found.ttl, found.granted_ttl);
+    let mut text = format_remaining(found.ttl, found.granted_ttl);
     for key in &found.keys {
         text.push('\n');
         text.push_str(&context.encoding.encode(key));
@@ -184,6 +188,11 @@ async fn time_to_live(context: &Context, id: i64, keys: bool) -> Result<(), CliE
         ..LeaseJson::new(id, Some(found.ttl))
     };
     show(context, &lease, &text)
+}
+
+/// Formats the remaining and the granted seconds of a lease.
+pub fn format_remaining(ttl: i64, granted_ttl: i64) -> String {
+    format!("{ttl} s of {granted_ttl} s remain")
 }
 
 fn not_found(id: i64) -> CliError {
