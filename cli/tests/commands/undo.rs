@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{BufRead, BufReader, Read, Write};
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use nezha_client::{Client, ClientOptions};
 use serde_json::json;
 
 use crate::auth::{enable, run_as, with_users};
-use crate::support::{Kvd, Output, Server, command};
+use crate::support::{Kvd, Output, Server, command, on_terminal};
 
 /// Runs a command line that must end with `code`.
 #[track_caller]
@@ -30,14 +30,7 @@ fn contains(text: &str, parts: &[&str]) {
 /// Runs kvctl on a terminal, and calls `answer` when it asks. Returns all its output.
 #[track_caller]
 fn ask(server: &Kvd, code: i32, args: &str, answer: impl FnOnce() -> &'static str) -> String {
-    let mut child = Command::new("script")
-        .args(["-qefc", &format!("exec \"$KVCTL\" {args}"), "/dev/null"])
-        .env("KVCTL", command(&[], &[]).get_program())
-        .envs([("KVCTL_ENDPOINTS", server.endpoint()), ("SHELL", "/bin/sh")])
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap();
+    let mut child = on_terminal(server, 80, args);
     let (mut output, mut text) = (BufReader::new(child.stdout.take().unwrap()), String::new());
     while !text.contains("[y/N]") {
         assert_ne!(output.read_line(&mut text).unwrap(), 0, "{text}");
@@ -145,6 +138,26 @@ async fn keys_are_restored_only_with_their_leases() {
     );
 }
 
+#[tokio::test]
+async fn another_lease_is_a_change() {
+    let server = Kvd::start();
+    for id in 1..=2 {
+        client(&server).lease_grant(3600, id).await.unwrap();
+    }
+    // The old and the new lease of each key. Lease 2 ends.
+    let leases = [[0, 1], [1, 0], [1, 1], [0, 2], [2, 0]];
+    for turn in 0..2 {
+        for (key, ids) in leases.iter().enumerate() {
+            run(&server, 0, &format!("put k{key} v --lease {}", ids[turn]));
+        }
+    }
+    run(&server, 0, "lease revoke 2");
+    run(&server, 0, "diff k --rev 6").is(0, "modified\tk0\nmodified\tk1\ndeleted\tk3\nmodified\tk4\n");
+    run(&server, 0, "revert k --rev 6 --yes").prints("reverted: 3, skipped: 1, conflicts: 0\n");
+    run(&server, 0, "lease revoke 1");
+    run(&server, 0, "scan --keys-only").is(0, "k0\nk3\nk4\n");
+}
+
 #[test]
 fn a_revert_survives_the_compaction_that_it_causes() {
     let server = Kvd::start_with("--history-bytes-max=1MiB --max-txn-ops=1");
@@ -227,9 +240,10 @@ async fn random_reverts_equal_a_model() {
 fn undo_command(server: &Kvd, args: &[&str]) -> Option<String> {
     let deleted = server.run(&[&["del"], args].concat());
     assert_eq!(deleted.code, Some(0), "{deleted:?}");
-    let command = deleted
+    let text = deleted
         .stderr
-        .strip_prefix("to undo this and all later writes to the prefix: ");
+        .strip_prefix("to undo this and all later writes to ");
+    let command = text.map(|text| text.split_once(": ").unwrap().1);
     assert!(command.is_some() || deleted.stderr.is_empty(), "{deleted:?}");
     command.map(|command| command.trim_end().to_owned())
 }
@@ -247,6 +261,10 @@ fn a_delete_of_a_prefix_prints_a_command_that_undoes_it() {
         &["--prefix", "--", "-"],
         &["--prefix", "61", "--encoding", "hex"],
         &["--all"],
+        &["a/0", "--range", "a/2"],
+        &["a/", "--range", "j"],
+        &["a", "--range", "", "--all"],
+        &["", "--range", "b", "--all"],
     ] {
         let line = undo_command(&server, args)
             .unwrap()
@@ -270,18 +288,23 @@ fn a_delete_prints_no_command_if_the_history_lacks_the_values() {
 }
 
 #[test]
-fn a_delete_of_all_keys_needs_a_confirmation() {
+fn all_keys_or_an_open_range_need_a_confirmation() {
     let server = Kvd::start();
     server.insert(&[("a", "1")]);
     for args in [
         &["del", "--prefix", ""][..],
         &["del", "00", "--range", "", "--encoding", "hex"],
+        &["del", "a", "--range", ""],
+        &["del", "61", "--range", "00", "--encoding", "hex"],
+        &["del", "", "--range", "z"],
+        &["revert", "", "--rev", "1", "--yes"],
         &["del", "a", "--all"],
         &["del", "a", "--prefix", "--all"],
     ] {
         contains(&server.run(args).is(2, "").stderr, &["--all"]);
     }
     ask(&server, 1, "del --prefix ''", || "\n");
+    ask(&server, 1, "del a --range ''", || "\n");
     server.run(&["get", "a"]).is(0, "1");
     ask(&server, 0, "del --prefix ''", || "y\n");
     server.run(&["scan"]).is(0, "");

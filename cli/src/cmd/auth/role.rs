@@ -76,8 +76,12 @@ impl KeyArgs {
     fn range(self, context: &Context) -> Result<RangeRequest, CliError> {
         let end = self.end.map(|end| context.key(&end)).transpose()?;
         let end = end.or(self.from_key.then(Vec::new));
-        let prefix = self.prefix || self.from_key && self.key.is_empty();
-        Ok(select(context.key(&self.key)?, prefix, end))
+        if self.key.is_empty() && !self.prefix && !self.from_key {
+            return Err(CliError::Usage(
+                "KEY is empty: add --prefix to select all keys".into(),
+            ));
+        }
+        Ok(select(context.key(&self.key)?, self.prefix, end))
     }
 }
 

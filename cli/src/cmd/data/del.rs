@@ -18,13 +18,19 @@ Examples:
   kvctl del lock --if-revision 17
   kvctl del --prefix user/
   kvctl del a --range c
+  kvctl del a --range '' --all
   kvctl del --all
 
 Prints the number of deleted keys. --prefix, --range and --all delete atomically.
-After --prefix and --all, prints the command that undoes the delete to stderr, if the history has the values.
-If --prefix or --range selects all keys, asks for confirmation, or exits with 2 without a terminal.
+They print the command that undoes the delete to stderr, if the history has the values.
+An empty prefix, or a range with an empty KEY or END, needs a confirmation or --all. Exits with 2 if it
+cannot ask.
 JSON keys: succeeded, deleted, mod_revision, cluster_id, node_id, leader_id, term, revision; without
 mod_revision and leader_id for several keys.";
+
+/// The error if --all accompanies a delete that needs no confirmation.
+pub const ALL_IS_MISPLACED: &str =
+    "--all deletes all keys, or an open range; remove it to delete one key, a prefix or another range";
 
 /// Arguments of `kvctl del`.
 #[derive(Debug, Args)]
@@ -33,14 +39,14 @@ pub struct DelArgs {
     /// Key
     #[arg(required_unless_present = "all")]
     key: Option<String>,
-    /// Delete all keys, without a confirmation
+    /// Delete all keys, or a range with an empty KEY or END, without a confirmation
     #[arg(long, conflicts_with = "if_revision")]
     all: bool,
     /// Delete all keys that start with KEY
     #[arg(long, conflicts_with_all = ["range", "if_revision"])]
     prefix: bool,
     /// Delete all keys from KEY up to END, exclusive; an empty END sets no limit
-    #[arg(long, value_name = "END", conflicts_with = "if_revision")]
+    #[arg(long, value_name = "END", requires = "key", conflicts_with = "if_revision")]
     range: Option<String>,
     /// Delete only if the last write of the key has this revision; otherwise exit with 1
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
@@ -81,19 +87,22 @@ pub async fn run(context: &Context, args: DelArgs) -> Result<(), CliError> {
 
 async fn delete_range(context: &Context, key: Vec<u8>, args: DelArgs) -> Result<(), CliError> {
     let end = args.range.map(|end| context.key(&end)).transpose()?;
-    let prefix = end.is_none().then(|| key.clone());
-    let request = delete_request(select(key, prefix.is_some(), end));
-    let selects_all = selects_all(&request);
-    if args.all && !selects_all {
-        let text = "--all deletes all keys; remove it to delete one key, a prefix or a range";
-        return Err(CliError::Usage(text.into()));
+    let request = delete_request(select(key, end.is_none(), end));
+    match describe_open_range(&request, context.encoding) {
+        Some(keys) if !args.all => {
+            context.progress.set("nothing was deleted");
+            let question = format!("delete {keys} on {}?", context.endpoints.join(","));
+            confirm(
+                &question,
+                &format!("add --all to delete {keys}"),
+                "nothing was deleted",
+            )?;
+            context.progress.clear();
+        }
+        None if args.all => return Err(CliError::Usage(ALL_IS_MISPLACED.into())),
+        _ => {}
     }
-    if selects_all && !args.all {
-        context.progress.set("nothing was deleted");
-        let question = format!("delete ALL keys of {}?", context.endpoints.join(","));
-        confirm(&question, "add --all to delete all keys", "nothing was deleted")?;
-        context.progress.clear();
-    }
+    let prefix = common_prefix(&request);
     let response = context.client.delete_range(request).await?;
     let revision = response
         .header
@@ -108,7 +117,7 @@ async fn delete_range(context: &Context, key: Vec<u8>, args: DelArgs) -> Result<
         .progress
         .set(format!("{} keys were deleted", json.deleted));
     show(context, &json)?;
-    if let Some(prefix) = prefix.filter(|_| json.deleted > 0) {
+    if json.deleted > 0 {
         print_undo(context, &[prefix], revision).await;
     }
     Ok(())
@@ -128,7 +137,12 @@ pub async fn print_undo(context: &Context, prefixes: &[Vec<u8>], revision: u64) 
         match scan.next().await {
             Ok(Some(_)) => {
                 let command = revert_command(context, prefix, revision - 1);
-                nezha_support::errln!("to undo this and all later writes to the prefix: {command}");
+                let keys = if prefix.is_empty() {
+                    "ALL keys"
+                } else {
+                    "the prefix"
+                };
+                nezha_support::errln!("to undo this and all later writes to {keys}: {command}");
             }
             // Each further prefix would wait for another timeout.
             Err(ClientError::Unavailable { .. }) => break,
@@ -141,6 +155,9 @@ pub async fn print_undo(context: &Context, prefixes: &[Vec<u8>], revision: u64) 
 fn revert_command(context: &Context, prefix: &[u8], revision: u64) -> String {
     let (encoding, quoted) = context.encoding.for_shell(prefix);
     let mut options = format!("--revision {revision}{}", context.connection_args);
+    if prefix.is_empty() {
+        options += " --all";
+    }
     if encoding != Encoding::Auto {
         options += &format!(" --encoding {}", encoding.name());
     }
@@ -166,11 +183,11 @@ fn show(context: &Context, json: &DelJson) -> Result<(), CliError> {
 
 /// Selects `key`, all keys with this prefix, or all keys from `key` up to `end`, exclusive.
 pub fn select(key: Vec<u8>, prefix: bool, end: Option<Vec<u8>>) -> RangeRequest {
+    // One zero byte is the first possible key, and as an end it sets no limit.
+    let bound = |key: Vec<u8>| if key.is_empty() { vec![0] } else { key };
     let (key, range_end) = match end {
         _ if prefix => prefix_range(&key),
-        // One zero byte means no upper bound.
-        Some(end) if end.is_empty() => (key.into(), vec![0_u8].into()),
-        Some(end) => (key.into(), end.into()),
+        Some(end) => (bound(key).into(), bound(end).into()),
         None => (key.into(), Default::default()),
     };
     RangeRequest {
@@ -180,10 +197,32 @@ pub fn select(key: Vec<u8>, prefix: bool, end: Option<Vec<u8>>) -> RangeRequest 
     }
 }
 
-/// Whether `request` deletes all keys.
-pub fn selects_all(request: &DeleteRangeRequest) -> bool {
-    // One zero byte is the first possible key, and as an end it sets no limit.
-    matches!((&request.key[..], &request.range_end[..]), ([] | [0], [0]))
+/// Describes the keys of a delete without a lower or an upper limit; `None` for other deletes. Such a delete
+/// needs a confirmation, because a variable of a script may be empty by mistake.
+pub fn describe_open_range(request: &DeleteRangeRequest, encoding: Encoding) -> Option<String> {
+    match (&request.key[..], &request.range_end[..]) {
+        ([0], [0]) => Some("ALL keys".into()),
+        (_, []) => None,
+        // A prefix such as 0xff also reaches an end of all keys.
+        (key, end) if prefix_range(key).1 == end => None,
+        (key, [0]) => Some(format!("ALL keys at or after '{}'", encoding.encode(key))),
+        ([0], end) => Some(format!("ALL keys before '{}'", encoding.encode(end))),
+        _ => None,
+    }
+}
+
+/// Returns the longest prefix of all keys in the range of `request`.
+pub fn common_prefix(request: &DeleteRangeRequest) -> Vec<u8> {
+    let covers_range = |prefix: &[u8]| match (&prefix_range(prefix).1[..], &request.range_end[..]) {
+        ([0], _) => true,
+        (_, [0]) => false,
+        (prefix_end, range_end) => range_end <= prefix_end,
+    };
+    let mut prefix = request.key.to_vec();
+    while !covers_range(&prefix) {
+        prefix.pop();
+    }
+    prefix
 }
 
 /// Returns the request that deletes the keys which `selected` selects.

@@ -69,8 +69,8 @@ impl PrefixDiff {
         })
     }
 
-    /// Visits the keys that were added, were deleted or have another value, in key order. Reads values only
-    /// near overwritten keys, and near deleted keys if `deleted_values` is set.
+    /// Visits the keys that were added, were deleted, or have another value or lease, in key order. Reads
+    /// values only near overwritten keys, and near deleted keys if `deleted_values` is set.
     pub async fn for_each(
         &self,
         deleted_values: bool,
@@ -78,13 +78,16 @@ impl PrefixDiff {
         mut visit: impl AsyncFnMut(KeyDiff) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
         let needs_values = |change: &&KeyDiff| match (&change.old, &change.new) {
-            (Some(old), Some(new)) => old.metadata != new.metadata,
+            (Some(old), Some(new)) => {
+                old.metadata.map(|old| old.mod_revision) != new.metadata.map(|new| new.mod_revision)
+            }
             (old, _) => old.is_some() && deleted_values,
         };
+        let lease = |row: &Row| row.metadata.map(|metadata| metadata.lease);
         let mut compare = async |change: KeyDiff| {
             bar.inc(1);
             match (&change.old, &change.new) {
-                (Some(old), Some(new)) if old.value == new.value => Ok(()),
+                (Some(old), Some(new)) if old.value == new.value && lease(old) == lease(new) => Ok(()),
                 _ => visit(change).await,
             }
         };

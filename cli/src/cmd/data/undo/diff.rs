@@ -6,14 +6,15 @@ use crate::args::Format;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{end_if_stdout_closed, print, print_line, progress_bar};
+use crate::terminal::wrap;
 
 const EXAMPLES: &str = "\
 Examples:
   kvctl diff user/ --at '10 minutes ago'
   kvctl diff '' --revision 42 -w jsonl
 
-Lists each key that was added, modified or deleted, in key order. A key with the same value is unchanged,
-also if it has another lease. Exits with 0 whether or not keys have changed.
+Lists each key that was added, modified or deleted, in key order. A key is modified if it has another value
+or another lease. Exits with 0 whether or not keys have changed.
 The simple format is change, tab, key.
 JSON keys of a change: change, key, key_encoding, old_mod_revision, mod_revision; null if absent.";
 
@@ -65,9 +66,10 @@ fn format_change(context: &Context, change: &KeyDiff, is_first: bool) -> String 
     match context.table_format() {
         Format::Simple => format!("{kind}\t{key}\n"),
         Format::Table => {
-            let header = is_first.then_some("CHANGE   OLD REVISION     REVISION  KEY\n");
+            let header = is_first.then(|| wrap("CHANGE   OLD REVISION     REVISION  KEY") + "\n");
             let [old, new] = [old, new].map(|cell| cell.map_or("-".into(), |cell| cell.to_string()));
-            format!("{}{kind:<8} {old:>12} {new:>12}  {key}\n", header.unwrap_or(""))
+            let row = wrap(&format!("{kind:<8} {old:>12} {new:>12}  {key}"));
+            format!("{}{row}\n", header.unwrap_or_default())
         }
         Format::Json => format!("{}{}\n", if is_first { '[' } else { ',' }, json()),
         Format::Jsonl => format!("{}\n", json()),

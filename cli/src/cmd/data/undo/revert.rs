@@ -45,6 +45,9 @@ pub struct RevertArgs {
     /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
+    /// Let --yes also confirm an empty PREFIX, which selects all keys
+    #[arg(long)]
+    all: bool,
 }
 
 #[derive(Default, Serialize)]
@@ -102,7 +105,14 @@ async fn revert(context: &Context, args: RevertArgs) -> Result<(), CliError> {
             );
             BATCH_BYTES_MAX
         };
-        if !args.yes {
+        // A variable of a script may be empty by mistake.
+        if changes.prefix.is_empty() && !(args.yes && args.all) {
+            confirm(
+                "revert ALL keys?",
+                "use --yes --all to revert all keys",
+                "revert canceled",
+            )?;
+        } else if !args.yes {
             confirm("continue?", "add --yes", "revert canceled")?;
         }
         execute(context, plan, keys_max, bytes_max, &mut outcome).await?;
