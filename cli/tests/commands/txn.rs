@@ -45,7 +45,7 @@ fn a_transaction_prints_the_undo_of_each_deleted_prefix() {
         assert_eq!(commands.len(), prefixes.len(), "{stderr}");
         for (args, prefix) in commands.iter().zip(prefixes) {
             assert_eq!(args[0], format!("'{prefix}'"));
-            let reverted = server.run(&["revert", prefix, args[1], args[2], "--yes"]);
+            let reverted = server.run(&["revert", prefix, args[1], args[2], "--yes", "--all"]);
             assert_eq!(reverted.code, Some(0), "{reverted:?}");
         }
         server.run(&["scan"]).is(0, "a/1\t1\nb/1\t2\nd\t4\n");
@@ -87,6 +87,23 @@ fn json_of_transactions() {
 }
 
 #[test]
+fn an_interactive_transaction_runs_after_its_third_list() {
+    let server = Kvd::start();
+    server.insert(&[("a", "1"), ("b", "2"), ("c", "3")]);
+    let mut child = command(&["--endpoints", &server.endpoint, "txn", "-i"], &[])
+        .spawn()
+        .unwrap();
+    let mut stdin = child.stdin.take().unwrap();
+    stdin
+        .write_all(b"\nget a c --count-only\nput a 4 --prev-kv --lease=0\n\n\n")
+        .unwrap();
+    assert_eq!(
+        child.wait_with_output().unwrap().stdout,
+        b"SUCCESS\n\n2\n\nOK\na\t1\n"
+    );
+}
+
+#[test]
 fn invalid_transactions_are_not_sent() {
     let server = Kvd::start();
     let text = server.run_with_input(&["txn"], b"\nput a v\nput k\n");
@@ -110,12 +127,12 @@ fn range_deletes() {
     server.insert(&rows);
     server.run(&["del", "--prefix", "b/"]).prints("2\n");
     server.run(&["del", "--prefix", "b/"]).is(0, "0\n");
-    server.run(&["del", "a", "--range", "c"]).is(0, "2\n");
+    server.run(&["del", "a", "--range", "c"]).prints("2\n");
     let header = server.header(false, 10);
     let json = format!("{{\"succeeded\":true,\"deleted\":2,{header}}}\n");
     server
-        .run(&["del", "c", "--range", "", "-w", "jsonl"])
-        .is(0, &json);
+        .run(&["del", "c", "--range", "", "--all", "-w", "jsonl"])
+        .prints(&json);
     server.run(&["del", "a", "--prefix", "--range", "b"]).is(2, "");
     server
         .run(&["del", "a", "--prefix", "--if-revision", "1"])

@@ -6,7 +6,7 @@ versions are replaced first, because they belong to one cluster.
 
 import re
 
-from e2e.support import TIMEOUT, etcd_tool, run
+from e2e.support import KVCTL, TIMEOUT, etcd_tool, run
 
 # Arguments and standard input of each command. {lease} is the id that the last `lease grant` has printed.
 COMMANDS = [
@@ -49,6 +49,15 @@ COMMANDS = [
     (["endpoint", "hashkv"], ""),
     (["alarm", "list"], ""),
     (["defrag"], ""),
+]
+# Texts that `kvctl txn` and `etcdctl txn` must understand alike. Each has its comparisons and its first list of requests.
+# None has single quotes, because etcdctl 3.5 truncates such strings.
+TRANSACTIONS = [
+    '\nput a 3\nput b "\\u00e9\\101\\x42\\U0001F600"\nput c "x\\" y"\nput -- -d --4\nput --lease=0 e 1',
+    'val(`a`) = `3`\nver("b") != "0"\n\nget a c\nget a ""\nget "" --from-key\nget --prefix=false a',
+    '\nput a 5 --prev-kv --ignore-lease\nput b --ignore-value --lease 0\nget a --rev=2 --consistency s',
+    '\nget "" --prefix --sort-by=modify --order DESCEND --limit=2 --keys-only\nget b --from-key --print-value-only',
+    '\ndel a ""\ndel b d --prev-kv\nget "" --prefix',
 ]
 # Replaced in all outputs.
 CHANGING = [
@@ -95,3 +104,11 @@ def test_outputs_and_exit_codes_are_equal(etcd, nezha):
             if expected != found:
                 differences.append(f"{program} {' '.join(arguments)} differs\n  etcd   {expected}\n  Nezha  {found}")
     assert not differences, "\n".join(differences)
+
+
+def test_kvctl_takes_the_transactions_of_etcdctl(etcd, nezha):
+    for text in TRANSACTIONS:
+        expected = run(etcd_tool("etcdctl"), "--endpoints", etcd.endpoint(0), "txn", input=text + "\n\n\n")
+        found = run(KVCTL, "--endpoints", nezha.endpoint(0), "txn", input=text)
+        # kvctl prints a key and its value on one line.
+        assert expected.stdout.split() == found.stdout.split(), text

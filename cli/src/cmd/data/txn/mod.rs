@@ -1,18 +1,20 @@
 //! `kvctl txn`
 
+mod line;
+mod request;
 mod text;
 
+use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 
 use clap::Args;
 use nezha_api::etcd::request_op::Request;
 use nezha_api::etcd::response_op::Response;
-use nezha_api::etcd::{KeyValue, TxnRequest, TxnResponse};
-use nezha_api::prefix_range;
+use nezha_api::etcd::{KeyValue, RequestOp, ResponseOp};
 use nezha_api::v1::Row;
 use serde::Serialize;
 
-use super::del::{print_undo, selects_all};
+use super::del::{common_prefix, print_undo};
 use super::scan::Printer;
 use crate::args::Format;
 use crate::context::Context;
@@ -38,15 +40,21 @@ a blank line, and requests to run otherwise. Each list may be empty:
 
 Comparisons: version, create, mod, value or lease of a key, with =, !=, < or >. An absent key has
 version 0.
-Requests: put [--base64] KEY VALUE [--lease ID], get KEY, del KEY. get and del accept --prefix or
---range END. Only `del --all` deletes all keys. With --base64, key and value are in base64.
-Strings with spaces need quotes. Double quotes allow \\n, \\r, \\t, \\0, \\xNN, \\\" and \\\\.
+Requests:
+  put KEY VALUE   --lease ID, --prev-kv, --ignore-value, --ignore-lease,
+                  --base64 (of key and value)
+  del KEY [END]   --prefix, --from-key, --prev-kv, --all
+  get KEY [END]   --prefix, --from-key, --keys-only, --count-only, --limit N,
+                  --rev N, --order ORDER, --sort-by FIELD, --consistency l|s,
+                  --{min,max}-{create,mod}-rev N
+Unlike in etcdctl, a del of all keys or of a range with an open end needs --all.
+Strings with spaces need quotes. Double quotes allow the escapes of Go, such as \\n, \\xNN and \\\".
 
-Prints SUCCESS or FAILURE, and after a blank line the result of each request. Exits with 1 if a
-comparison is false; the second list of requests has then run.
-For each deleted prefix, prints a command to stderr that reverts it, if the history has the values.
-JSON keys: succeeded, responses (request, and rows of get or deleted of del), cluster_id, node_id, term,
-revision.";
+Prints SUCCESS or FAILURE, and after a blank line the result of each request, with rows as in `kvctl scan`.
+Unlike etcdctl, exits with 1 if a comparison is false; the second list of requests has then run.
+For each deleted prefix or range, prints a command to stderr that reverts it, if the history has the values.
+JSON keys: succeeded, responses, cluster_id, node_id, term, revision; of a response: request, rows (of get,
+or with --prev-kv), count (with --count-only), deleted (of del).";
 
 /// Arguments of `kvctl txn`.
 #[derive(Debug, Args)]
@@ -55,6 +63,9 @@ pub struct TxnArgs {
     /// Read the transaction from a file instead of stdin
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
+    /// Ask for each list, and run after the third blank line [default: if stdin is a terminal]
+    #[arg(short, long, conflicts_with = "file")]
+    interactive: bool,
 }
 
 #[derive(Serialize)]
@@ -66,11 +77,37 @@ struct TxnJson {
 }
 
 #[derive(Serialize)]
+struct ResponseJson {
+    #[serde(flatten)]
+    summary: Summary,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rows: Option<Vec<RowJson>>,
+}
+
+/// The result of one request.
+struct RequestResult {
+    summary: Summary,
+    /// `None` if the request did not ask for rows.
+    rows: Option<Vec<KeyValue>>,
+    keys_only: bool,
+}
+
+/// The result of a request without its rows.
+#[derive(Serialize)]
 #[serde(tag = "request", rename_all = "lowercase")]
-enum ResponseJson {
-    Get { rows: Vec<RowJson> },
+enum Summary {
+    Get,
+    #[serde(rename = "get")]
+    Count {
+        count: i64,
+    },
     Put,
-    Del { deleted: i64 },
+    Del {
+        deleted: i64,
+        /// The prefix to revert, if the request has deleted a range.
+        #[serde(skip)]
+        prefix: Option<Vec<u8>>,
+    },
 }
 
 /// Runs a transaction.
@@ -80,7 +117,8 @@ pub async fn run(context: &Context, args: TxnArgs) -> Result<(), CliError> {
         .set("the transaction was not read to its end, and did not run");
     let (name, input) = match &args.file {
         Some(path) => (path.display().to_string(), std::fs::read_to_string(path)),
-        None => ("stdin".to_owned(), std::io::read_to_string(std::io::stdin())),
+        None if args.interactive || io::stdin().is_terminal() => ("stdin".to_owned(), ask_for_lists()),
+        None => ("stdin".to_owned(), io::read_to_string(io::stdin())),
     };
     let input = input.map_err(CliError::io(format!("read {name}")))?;
     context.progress.clear();
@@ -89,10 +127,30 @@ pub async fn run(context: &Context, args: TxnArgs) -> Result<(), CliError> {
     context.progress.set("the transaction has run");
     let succeeded = response.succeeded;
     let revision = response.header.map_or(0, |header| header.revision);
-    let prefixes = deleted_prefixes(&request, &response);
+    let requests = if succeeded {
+        request.success
+    } else {
+        request.failure
+    };
+    let pairs = requests.into_iter().zip(response.responses);
+    let results = Vec::from_iter(pairs.filter_map(RequestResult::new));
+    let prefixes = Vec::from_iter(results.iter().filter_map(|result| match &result.summary {
+        Summary::Del { prefix, .. } => prefix.clone(),
+        _ => None,
+    }));
     match context.plain_format() {
-        format @ (Format::Json | Format::Jsonl) => print_json(format, &to_json(context.encoding, response))?,
-        Format::Simple | Format::Table => match print_text(context, response) {
+        format @ (Format::Json | Format::Jsonl) => {
+            let responses = results
+                .into_iter()
+                .map(|result| result.into_json(context.encoding));
+            let json = TxnJson {
+                succeeded,
+                responses: responses.collect(),
+                header: response.header.into(),
+            };
+            print_json(format, &json)?;
+        }
+        Format::Simple | Format::Table => match print_text(context, succeeded, results) {
             // The exit code must still show a failed comparison.
             Err(error) if error.is_broken_pipe() => {}
             printed => printed?,
@@ -108,73 +166,81 @@ pub async fn run(context: &Context, args: TxnArgs) -> Result<(), CliError> {
     }
 }
 
-/// Returns the prefixes under which the transaction has deleted keys.
-fn deleted_prefixes(request: &TxnRequest, response: &TxnResponse) -> Vec<Vec<u8>> {
-    let requests = if response.succeeded {
-        &request.success
-    } else {
-        &request.failure
-    };
-    let mut prefixes = Vec::new();
-    for (request, response) in requests.iter().zip(&response.responses) {
-        if let Some(Request::RequestDeleteRange(request)) = &request.request
-            && let Some(Response::ResponseDeleteRange(response)) = &response.response
-        {
-            let prefix = if selects_all(request) {
-                &[][..]
-            } else {
-                &request.key[..]
-            };
-            if response.deleted > 0 && prefix_range(prefix).1 == request.range_end {
-                prefixes.push(prefix.to_vec());
+/// Reads the three lists from stdin, each after a prompt.
+fn ask_for_lists() -> io::Result<String> {
+    let mut input = String::new();
+    for list in ["comparisons", "requests if all are true", "requests otherwise"] {
+        nezha_support::errln!("{list} (a blank line ends the list):");
+        loop {
+            let start = input.len();
+            if io::stdin().read_line(&mut input)? == 0 {
+                return Ok(input);
+            }
+            if input[start..].trim().is_empty() {
+                break;
             }
         }
     }
-    prefixes
+    Ok(input)
 }
 
-fn print_text(context: &Context, response: TxnResponse) -> Result<(), CliError> {
-    print_line(if response.succeeded { "SUCCESS" } else { "FAILURE" })?;
-    for response in response.responses {
-        print_line("")?;
-        match response.response {
-            Some(Response::ResponseRange(range)) => {
-                let mut printer = Printer::new(context, false);
-                for pair in range.kvs {
-                    printer.row(&row(pair))?;
-                }
-                printer.flush()?;
+impl RequestResult {
+    fn new((request, response): (RequestOp, ResponseOp)) -> Option<RequestResult> {
+        let request = request.request?;
+        let keys_only = matches!(&request, Request::RequestRange(get) if get.keys_only);
+        let (summary, rows) = match (request, response.response?) {
+            (Request::RequestRange(get), Response::ResponseRange(response)) if get.count_only => {
+                let count = response.count;
+                (Summary::Count { count }, None)
             }
-            Some(Response::ResponsePut(_)) => print_line("OK")?,
-            Some(Response::ResponseDeleteRange(response)) => print_line(&response.deleted.to_string())?,
+            (_, Response::ResponseRange(response)) => (Summary::Get, Some(response.kvs)),
+            (Request::RequestPut(put), Response::ResponsePut(response)) => (
+                Summary::Put,
+                put.prev_kv.then(|| Vec::from_iter(response.prev_kv)),
+            ),
+            (Request::RequestDeleteRange(del), Response::ResponseDeleteRange(response)) => {
+                let deleted = response.deleted;
+                let prefix = (deleted > 0 && !del.range_end.is_empty()).then(|| common_prefix(&del));
+                (
+                    Summary::Del { deleted, prefix },
+                    del.prev_kv.then_some(response.prev_kvs),
+                )
+            }
             // The input cannot contain nested transactions.
-            Some(Response::ResponseTxn(_)) | None => {}
+            _ => return None,
+        };
+        Some(RequestResult {
+            summary,
+            rows,
+            keys_only,
+        })
+    }
+
+    fn into_json(self, encoding: Encoding) -> ResponseJson {
+        let to_json = |pair| RowJson::new(encoding, &row(pair), self.keys_only);
+        ResponseJson {
+            summary: self.summary,
+            rows: self.rows.map(|rows| rows.into_iter().map(to_json).collect()),
         }
+    }
+}
+
+fn print_text(context: &Context, succeeded: bool, results: Vec<RequestResult>) -> Result<(), CliError> {
+    print_line(if succeeded { "SUCCESS" } else { "FAILURE" })?;
+    for result in results {
+        print_line("")?;
+        match result.summary {
+            Summary::Get => {}
+            Summary::Put => print_line("OK")?,
+            Summary::Count { count } | Summary::Del { deleted: count, .. } => print_line(&count.to_string())?,
+        }
+        let mut printer = Printer::new(context, result.keys_only);
+        for pair in result.rows.unwrap_or_default() {
+            printer.row(&row(pair))?;
+        }
+        printer.flush()?;
     }
     Ok(())
-}
-
-fn to_json(encoding: Encoding, response: TxnResponse) -> TxnJson {
-    let rows = |pairs: Vec<KeyValue>| {
-        let rows = pairs.into_iter().map(row);
-        rows.map(|row| RowJson::new(encoding, &row, false)).collect()
-    };
-    let responses = response.responses.into_iter();
-    let responses = responses.filter_map(|response| match response.response? {
-        Response::ResponseRange(range) => Some(ResponseJson::Get {
-            rows: rows(range.kvs),
-        }),
-        Response::ResponsePut(_) => Some(ResponseJson::Put),
-        Response::ResponseDeleteRange(response) => Some(ResponseJson::Del {
-            deleted: response.deleted,
-        }),
-        Response::ResponseTxn(_) => None,
-    });
-    TxnJson {
-        succeeded: response.succeeded,
-        responses: responses.collect(),
-        header: response.header.into(),
-    }
 }
 
 fn row(pair: KeyValue) -> Row {

@@ -1,19 +1,18 @@
 //! The text form of a transaction, as in etcdctl.
 
 use nezha_api::etcd::compare::{CompareResult, CompareTarget, TargetUnion};
-use nezha_api::etcd::request_op::Request;
-use nezha_api::etcd::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use nezha_api::etcd::{Compare, TxnRequest};
 
-use crate::cmd::data::del::{delete_request, select, selects_all};
+use super::line::Line;
+use super::request::{self, parse_number};
 use crate::cmd::data::lease::parse_id;
-use crate::encoding::{Encoding, unescape};
 
 /// Parses a transaction. An error states the line, the column, and what was expected there.
 pub fn parse(text: &str) -> Result<TxnRequest, String> {
     let mut txn = TxnRequest::default();
     let mut lists_ended = 0;
     for (text, number) in text.lines().zip(1..) {
-        let mut line = Line { number, text, at: 0 };
+        let mut line = Line::new(number, text);
         if line.rest().is_empty() {
             lists_ended += 1;
             continue;
@@ -22,9 +21,9 @@ pub fn parse(text: &str) -> Result<TxnRequest, String> {
             continue;
         }
         match lists_ended {
-            0 => txn.compare.push(line.comparison()?),
-            1 => txn.success.push(line.request()?),
-            2 => txn.failure.push(line.request()?),
+            0 => txn.compare.push(comparison(&mut line)?),
+            1 => txn.success.push(request::parse(&mut line)?),
+            2 => txn.failure.push(request::parse(&mut line)?),
             _ => {
                 return Err(line.error("expected the end of the input: a blank line has ended the last list"));
             }
@@ -61,10 +60,7 @@ fn operator(text: &str) -> Result<CompareResult, &'static str> {
 
 /// Parses the value with which `target` is compared.
 fn operand(target: CompareTarget, value: Vec<u8>) -> Result<TargetUnion, &'static str> {
-    let number = |value: &[u8]| {
-        let text = String::from_utf8_lossy(value);
-        text.parse::<i64>().map_err(|_| "expected a number")
-    };
+    let number = |value: &[u8]| parse_number(&String::from_utf8_lossy(value));
     Ok(match target {
         CompareTarget::Version => TargetUnion::Version(number(&value)?),
         CompareTarget::Create => TargetUnion::CreateRevision(number(&value)?),
@@ -74,189 +70,39 @@ fn operand(target: CompareTarget, value: Vec<u8>) -> Result<TargetUnion, &'stati
     })
 }
 
-/// A line, and the position up to which it is parsed.
-struct Line<'a> {
-    /// From 1.
-    number: usize,
-    text: &'a str,
-    /// Offset in bytes.
-    at: usize,
-}
-
-impl<'a> Line<'a> {
-    /// Skips spaces, and returns the rest of the line.
-    fn rest(&mut self) -> &'a str {
-        let rest = self.text[self.at..].trim_start();
-        self.at = self.text.len() - rest.len();
-        rest
-    }
-
-    fn error(&self, text: &str) -> String {
-        let column = self.text[..self.at].chars().count() + 1;
-        format!("line {}, column {column}: {text}", self.number)
-    }
-
-    fn comparison(&mut self) -> Result<Compare, String> {
-        let name = self.rest().split('(').next().unwrap_or_default();
-        let Some(target) = target(name.trim_end()) else {
-            return Err(self.error("expected a comparison, such as mod(\"key\") = \"5\", or a blank line"));
-        };
-        self.at += name.len();
-        self.expect("(")?;
-        let key = self.quoted("expected a key in quotes")?;
-        self.expect(")")?;
-        let mut parts = self.rest().split(|c: char| !"=!<>".contains(c));
-        let sign = parts.next().unwrap_or_default();
-        let result = operator(sign).map_err(|error| self.error(error))?;
-        self.at += sign.len();
-        let operand = self.parsed("expected a value", |value| operand(target, value))?;
-        Ok(Compare {
-            result: result.into(),
-            target: target.into(),
-            key: key.into(),
-            target_union: Some(operand),
-            ..Compare::default()
-        })
-    }
-
-    fn request(&mut self) -> Result<RequestOp, String> {
-        let request = if self.skip_word("get") {
-            Request::RequestRange(self.keys()?)
-        } else if self.skip_word("del") {
-            Request::RequestDeleteRange(self.delete()?)
-        } else if self.skip_word("put") {
-            let is_base64 = self.skip_word("--base64");
-            let decode = |text: Vec<u8>| {
-                if !is_base64 {
-                    return Ok(text);
-                }
-                let decoded = Encoding::Base64.decode(&String::from_utf8_lossy(&text));
-                decoded.map_err(|_| "expected base64")
-            };
-            let mut put = PutRequest {
-                key: self.parsed("expected a key", decode)?.into(),
-                value: self.parsed("expected a value", decode)?.into(),
-                ..PutRequest::default()
-            };
-            if self.skip_word("--lease") {
-                put.lease = self.parsed("expected a value", |id| parse_id(&String::from_utf8_lossy(&id)))?;
-            }
-            Request::RequestPut(put)
-        } else {
-            return Err(self.error("expected get, put or del"));
-        };
-        Ok(RequestOp {
-            request: Some(request),
-        })
-    }
-
-    /// Reads the rest of a del. A variable of a script may be empty by mistake, so all keys need `--all`.
-    fn delete(&mut self) -> Result<DeleteRangeRequest, String> {
-        if self.skip_word("--all") {
-            return Ok(delete_request(select(Vec::new(), true, None)));
-        }
-        let request = delete_request(self.keys()?);
-        if selects_all(&request) {
-            return Err(self.error("expected a key or a prefix; `del --all` deletes all keys"));
-        }
-        Ok(request)
-    }
-
-    /// Reads the key of a get or del, with its options.
-    fn keys(&mut self) -> Result<RangeRequest, String> {
-        let prefix = self.skip_word("--prefix");
-        let key = self.string("expected a key")?;
-        let prefix = prefix || self.skip_word("--prefix");
-        let end = if !prefix && self.skip_word("--range") {
-            Some(self.string("expected the end of the range")?)
-        } else {
-            None
-        };
-        Ok(select(key, prefix, end))
-    }
-
-    /// Reads a string and parses it.
-    fn parsed<T>(
-        &mut self,
-        expected: &str,
-        parse: impl FnOnce(Vec<u8>) -> Result<T, &'static str>,
-    ) -> Result<T, String> {
-        let start = self.text.len() - self.rest().len();
-        let value = self.string(expected)?;
-        parse(value).map_err(|error| {
-            self.at = start;
-            self.error(error)
-        })
-    }
-
-    /// Reads a string, which ends at a space if it has no quotes.
-    fn string(&mut self, expected: &str) -> Result<Vec<u8>, String> {
-        let rest = self.rest();
-        if rest.starts_with(['"', '\'']) {
-            let string = self.quoted(expected)?;
-            if self.text[self.at..].starts_with(|c: char| !c.is_whitespace()) {
-                return Err(self.error("expected a space after the quotes"));
-            }
-            return Ok(string);
-        }
-        let word = rest.split_whitespace().next().unwrap_or_default();
-        if word.starts_with("--") {
-            return Err(self.error(&format!("{expected}, in quotes if it starts with --")));
-        }
-        if word.is_empty() {
-            return Err(self.error(expected));
-        }
-        self.at += word.len();
-        Ok(word.into())
-    }
-
-    /// Reads a string in quotes. Only double quotes allow escapes.
-    fn quoted(&mut self, expected: &str) -> Result<Vec<u8>, String> {
-        let rest = self.rest();
-        let Some(quote) = rest.chars().next().filter(|c| ['"', '\''].contains(c)) else {
-            return Err(self.error(expected));
-        };
-        let mut escaped = false;
-        let is_end = |c: char| {
-            let is_end = c == quote && !escaped;
-            escaped = c == '\\' && quote == '"' && !escaped;
-            is_end
-        };
-        let Some(length) = rest[1..].find(is_end) else {
-            self.at = self.text.len();
-            return Err(self.error(&format!("expected a closing {quote}")));
-        };
-        let string = &rest[1..][..length];
-        let string = if quote == '"' {
-            unescape(string).map_err(|error| self.error(error))?
-        } else {
-            string.into()
-        };
-        self.at += length + 2;
-        Ok(string)
-    }
-
-    fn expect(&mut self, token: &str) -> Result<(), String> {
-        if !self.rest().starts_with(token) {
-            return Err(self.error(&format!("expected {token}")));
-        }
-        self.at += token.len();
-        Ok(())
-    }
-
-    /// Skips `word` if it is next.
-    fn skip_word(&mut self, word: &str) -> bool {
-        let found = self.rest().split_whitespace().next() == Some(word);
-        if found {
-            self.at += word.len();
-        }
-        found
-    }
+fn comparison(line: &mut Line) -> Result<Compare, String> {
+    let name = line.rest().split('(').next().unwrap_or_default();
+    let Some(target) = target(name.trim_end()) else {
+        return Err(line.error("expected a comparison, such as mod(\"key\") = \"5\", or a blank line"));
+    };
+    line.expect(name)?;
+    line.expect("(")?;
+    let key = line.quoted("expected a key in quotes")?;
+    line.expect(")")?;
+    let mut parts = line.rest().split(|c: char| !"=!<>".contains(c));
+    let sign = parts.next().unwrap_or_default();
+    let result = operator(sign).map_err(|error| line.error(error))?;
+    line.expect(sign)?;
+    let is_raw = line.rest().starts_with('`');
+    let start = *line;
+    let read = if is_raw { Line::quoted } else { Line::string };
+    let operand = operand(target, read(line, "expected a value")?).map_err(|error| start.error(error))?;
+    Ok(Compare {
+        result: result.into(),
+        target: target.into(),
+        key: key.into(),
+        target_union: Some(operand),
+        ..Compare::default()
+    })
 }
 
 #[cfg(test)]
 mod tests {
+    use nezha_api::etcd::request_op::Request;
+    use nezha_api::etcd::{PutRequest, RangeRequest, RequestOp};
+
     use super::*;
+    use crate::cmd::data::del::delete_request;
 
     fn range(key: &'static str, range_end: &'static str) -> RangeRequest {
         RangeRequest {
@@ -348,7 +194,7 @@ mod tests {
 
             get k --prefix
             get k --range 'm n'
-            del k --range ''
+            del k --range '' --all
             del --all
         ";
         let txn = parse(text.trim_end()).unwrap();
@@ -408,13 +254,24 @@ mod tests {
             ("\nput k", "line 2, column 6: expected a value"),
             ("\nput k \"\\q\"", "line 2, column 7: expected one of"),
             ("\nput k 'a'b", "line 2, column 10: expected a space"),
-            ("\ndel --any k", "line 2, column 5: expected a key, in quotes"),
-            ("\ndel --all k", "line 2, column 11: expected the end of the line"),
+            ("\ndel --any k", "line 2, column 5: unexpected option --any"),
             (
-                "\ndel --prefix ''",
-                "line 2, column 16: expected a key or a prefix",
+                "\ndel k --prefix --from-key",
+                "line 2, column 16: unexpected option",
             ),
-            ("\nget a b", "line 2, column 7: expected the end of the line"),
+            ("\ndel -prefix k", "line 2, column 5: expected -- before a key"),
+            (
+                "\ndel k --range",
+                "line 2, column 14: expected the end of the range",
+            ),
+            ("\ndel --all k", "line 2, column 12: --all deletes all keys"),
+            ("\ndel --prefix ''", "line 2, column 16: add --all"),
+            ("\ndel k --range ''", "line 2, column 17: add --all"),
+            ("\ndel k --from-key", "line 2, column 17: add --all"),
+            ("\ndel k \"\\x00\"", "line 2, column 13: add --all"),
+            ("\ndel '' k", "line 2, column 9: add --all"),
+            ("\nget k --limit=x", "line 2, column 7: expected a number"),
+            ("\nget a b c", "line 2, column 9: expected the end of the line"),
             ("\n\n\nget k", "line 4, column 1: expected the end of the input"),
         ];
         for (text, expected) in cases {
