@@ -8,7 +8,7 @@ use tonic::Status;
 
 use crate::support::{Fake, Output, Server, closed_endpoint, command};
 
-const HEADER: &str = "NODE ENDPOINT LEVEL FILES BYTES LIVE GARBAGE ERROR";
+const HEADER: &str = "NODE GC DATA LIVE GARBAGE PINNED INDEX";
 
 /// Status after some gc jobs, without a running one.
 fn idle() -> GcStatusResponse {
@@ -92,31 +92,38 @@ fn status_of_each_node() {
     };
     play(&nodes[1], [second]);
     let (one, two) = (&nodes[0].endpoint, &nodes[1].endpoint);
-    let status = kvctl_at(&[one, two], &["gc", "status"]);
+    let status = kvctl_at(&[one, two], &["gc", "status", "--details"]);
     assert_eq!(status.code, Some(0), "{status:?}");
     assert_eq!(status.stderr, "");
     let expected = [
-        HEADER.to_owned(),
-        format!("n1 {one} active - 16MiB - - -"),
-        format!("n1 {one} 0 3 384MiB 84MiB 300MiB -"),
-        format!("n1 {one} 1 0 0B 0B 0B -"),
-        format!("n2 {two} active - 16MiB - - -"),
-        format!("n2 {two} 0 3 384MiB 84MiB 300MiB -"),
-        format!("n2 {two} 1 0 0B 0B 0B -"),
-        "n1: automatic; no running job; space amplification 2.50 (400MiB for 160MiB live); \
-         7 jobs finished, 3GiB copied, 21 files deleted"
-            .to_owned(),
-        "n2: automatic, paused, requested; garbage job, 3 files into level 1: 21MiB of 84MiB copied, 25%, \
-         7MiB/s; space amplification 2.50 (400MiB for 160MiB live); \
-         DISK ALMOST FULL: rejecting writes (10MiB free, 512MiB reserved for gc), space stopped, limit \
-         400MiB, 20MiB of garbage pinned, 1 write delayed, 3 rejected; unsorted: 300MiB of log (limit \
-         512MiB), 2 files with the same keys (limit 12); 7 jobs finished, 3GiB copied, 21 files deleted; \
-         last error: values/9 is corrupt at offset 4096"
-            .to_owned(),
+        "Gc needs attention: n2 rejects writes because its disk is almost full (1 of 4 problems).",
+        "- n2 rejects writes because its disk is almost full: 10MiB free, 512MiB reserved; add space, or \
+         delete keys",
+        "- n2 is at its space limit, where a leader rejects writes: see the pinned files in --details",
+        "- n2 reports a failed gc job: values/9 is corrupt at offset 4096",
+        "- n2 has paused gc: use `kvctl gc resume`",
+        HEADER,
+        "n1 idle 400MiB 160MiB 300MiB - -",
+        "n2 paused 400MiB 160MiB 300MiB - -",
+        "n2: garbage job, 3 files into level 1: 21MiB of 84MiB copied, 25%, 7MiB/s",
+        "NODE LEVEL FILES BYTES LIVE GARBAGE",
+        "n1 active - 16MiB - -",
+        "n1 0 3 384MiB 84MiB 300MiB",
+        "n1 1 0 0B 0B 0B",
+        "n2 active - 16MiB - -",
+        "n2 0 3 384MiB 84MiB 300MiB",
+        "n2 1 0 0B 0B 0B",
+        "n1: space amplification 2.50 (400MiB for 160MiB live)",
+        "n1: 7 jobs finished, 3GiB copied, 21 files deleted",
+        "n2: space amplification 2.50 (400MiB for 160MiB live)",
+        "n2: space stopped, limit 400MiB, 20MiB of garbage pinned, 1 write delayed, 3 rejected",
+        "n2: unsorted: 300MiB of log (limit 512MiB), 2 files with the same keys (limit 12)",
+        "n2: 7 jobs finished, 3GiB copied, 21 files deleted",
     ];
     assert_eq!(status.words(), expected);
     // Only the configured endpoints are shown.
-    assert_eq!(nodes[0].run(&["gc", "status"]).words().len(), 5);
+    let healthy = ["Gc is healthy on each given endpoint: n1.", HEADER, expected[6]];
+    assert_eq!(nodes[0].run(&["gc", "status"]).words(), healthy);
 }
 
 #[test]
@@ -132,22 +139,23 @@ fn pinned_files() {
         ..idle()
     };
     play(&node, [pins(10)]);
-    let ten = node.run(&["gc", "status"]).words();
-    assert_eq!(ten[5], "NODE PINNED FILE BYTES REASON");
-    assert_eq!(ten[6], "n1 1.log 1MiB read");
-    assert_eq!(ten[15], "n1 10.log 10MiB log");
-    assert_eq!(ten.len(), 16);
+    let ten = node.run(&["gc", "status", "--details"]).words();
+    assert!(ten[2].contains("55MiB (log, read)"), "{ten:?}");
+    assert_eq!(ten[9], "NODE PINNED FILE BYTES REASON");
+    assert_eq!(ten[10], "n1 1.log 1MiB read");
+    assert_eq!(ten[19], "n1 10.log 10MiB log");
+    assert_eq!(ten.len(), 20);
     play(&node, [pins(12)]);
-    let twelve = node.run(&["gc", "status"]).words();
-    assert_eq!(twelve[15], "n1 10.log 10MiB log");
-    assert_eq!(twelve[16], "n1 and 2 more 23MiB -");
-    assert_eq!(twelve.len(), 17);
+    let twelve = node.run(&["gc", "status", "--details"]).words();
+    assert_eq!(twelve[19], "n1 10.log 10MiB log");
+    assert_eq!(twelve[20], "n1 and 2 more 23MiB -");
+    assert_eq!(twelve.len(), 21);
     let json = node.run(&["gc", "status", "-w", "json"]).json();
     assert_eq!(json[0]["pins"].as_array().unwrap().len(), 12);
 }
 
 #[test]
-fn an_unreachable_node_stays_in_the_table() {
+fn an_unreachable_node_is_not_called_healthy() {
     let node = Fake::one();
     play(&node, [idle()]);
     let closed = closed_endpoint();
@@ -155,16 +163,10 @@ fn an_unreachable_node_stays_in_the_table() {
     let status = kvctl_at(&endpoints, &["gc", "status"]);
     assert_eq!(status.code, Some(3), "{status:?}");
     let words = status.words();
-    assert!(
-        words[1].starts_with(&format!("? {closed} - - - - - ")),
-        "{words:?}"
-    );
+    let verdict = format!("The health of gc is unknown: {closed} did not report its state.");
+    assert_eq!(words[0], verdict);
     assert!(words[1].contains("refused"), "{words:?}");
-    assert!(
-        words[3].starts_with(&format!("n1 {} 0 3 ", node.endpoint)),
-        "{words:?}"
-    );
-    assert!(words[5].starts_with("n1: automatic; "), "{words:?}");
+    assert!(words[3].starts_with("n1 idle "), "{words:?}");
     let status = kvctl_at(&endpoints, &["gc", "status", "-w", "json"]);
     assert_eq!(status.code, Some(3), "{status:?}");
     let json = status.json();
@@ -247,7 +249,7 @@ fn table_output() {
     let node = Fake::one();
     play(&node, [idle()]);
     let table = node.run(&["gc", "status", "-w", "table"]);
-    assert!(table.text().starts_with('┌'), "{table:?}");
+    assert!(table.text().contains(".\n┌"), "{table:?}");
     let table = node.run(&["gc", "run", "-w", "table"]);
     assert!(table.text().contains("requested"), "{table:?}");
     let table = node.run(&["gc", "pause", "-w", "table"]);

@@ -404,7 +404,7 @@ fn a_short_disk_is_a_warning_and_a_member_without_space_for_puts_is_unhealthy() 
             assert_eq!(cluster.nodes[2].kvctl(&["health"]).0, expected);
         }
     });
-    let (_, table, _) = cluster.nodes[0].kvctl(&["gc", "status"]);
+    let (_, table, _) = cluster.nodes[0].kvctl(&["gc", "status", "--details"]);
     assert!(
         table
             .lines()

@@ -3,13 +3,18 @@ use nezha_support::time::format_time;
 
 use crate::output::format_bytes;
 
-/// Formats the gc status of a member as one line.
-pub fn summary(status: &GcStatusResponse) -> String {
-    let mut parts = vec![mode(status)];
-    parts.push(match &status.job {
-        Some(job) => format!("{}: {}", self::job(job), progress(job)),
-        None => "no running job".into(),
-    });
+/// Formats the running job and the history of a member, with one line for each.
+pub fn summary(status: &GcStatusResponse) -> Vec<String> {
+    let job = status
+        .job
+        .iter()
+        .map(|job| format!("{}: {}", self::job(job), progress(job)));
+    job.chain(status.history.as_ref().map(history)).collect()
+}
+
+/// Formats the limits and counters of a member, with one line for each.
+pub fn details(status: &GcStatusResponse) -> Vec<String> {
+    let mut parts = Vec::new();
     parts.push(match space_amplification(status) {
         Some(ratio) => format!(
             "space amplification {ratio:.2} ({} for {} live)",
@@ -18,7 +23,12 @@ pub fn summary(status: &GcStatusResponse) -> String {
         ),
         None => format!("{} on disk, no live data", format_bytes(status.file_bytes)),
     });
-    parts.extend(status.history.as_ref().map(history));
+    if let Some(history) = status.history.filter(|history| history.bytes_max > 0) {
+        parts.push(format!(
+            "{} of the history in log and value files",
+            format_bytes(history.value_bytes)
+        ));
+    }
     parts.extend(status.space.as_ref().and_then(space));
     if let Some(debt) = &status.debt {
         parts.push(format!(
@@ -34,10 +44,7 @@ pub fn summary(status: &GcStatusResponse) -> String {
         status.bytes_copied,
         status.files_deleted,
     ));
-    if !status.last_error.is_empty() {
-        parts.push(format!("last error: {}", status.last_error));
-    }
-    format!("{}: {}", status.name, parts.join("; "))
+    parts
 }
 
 fn history(history: &HistoryStatus) -> String {
@@ -45,26 +52,18 @@ fn history(history: &HistoryStatus) -> String {
         return "history off".to_owned();
     }
     format!(
-        "history: revisions {} to {} since {}, {} (limit {}), of which {} in log and value files",
+        "history: revisions {} to {} since {}, {} (limit {})",
         history.oldest_revision,
         history.revision,
         format_time(history.start_ms),
         format_bytes(history.bytes),
-        format_bytes(history.bytes_max),
-        format_bytes(history.value_bytes)
+        format_bytes(history.bytes_max)
     )
 }
 
 /// Formats the space limit and write stalls; `None` if there are none.
 fn space(space: &GcSpace) -> Option<String> {
     let mut parts = Vec::new();
-    if space.disk_low {
-        parts.push(format!(
-            "DISK ALMOST FULL: rejecting writes ({} free, {} reserved for gc)",
-            format_bytes(space.disk_free_bytes),
-            format_bytes(space.disk_reserve_bytes)
-        ));
-    }
     if space.limit_bytes > 0 {
         parts.push(format!(
             "space {}, limit {}",
@@ -88,15 +87,17 @@ fn space(space: &GcSpace) -> Option<String> {
     (!parts.is_empty()).then(|| parts.join(", "))
 }
 
-fn mode(status: &GcStatusResponse) -> String {
-    let mut mode = String::from(if status.automatic { "automatic" } else { "manual" });
+/// Returns the current activity of gc in one word.
+pub fn activity(status: &GcStatusResponse) -> &'static str {
     if status.paused {
-        mode.push_str(", paused");
+        "paused"
+    } else if status.job.is_some() {
+        "running"
+    } else if status.requested {
+        "requested"
+    } else {
+        "idle"
     }
-    if status.requested {
-        mode.push_str(", requested");
-    }
-    mode
 }
 
 /// Formats the reason, inputs and output level of a job.
@@ -176,14 +177,16 @@ mod tests {
     }
 
     #[test]
-    fn summary_without_live_data() {
+    fn details_without_live_data() {
         let status = GcStatusResponse {
             name: "n1".into(),
             file_bytes: 1024,
             ..Default::default()
         };
-        let expected = "n1: manual; no running job; 1KiB on disk, no live data; \
-                        0 jobs finished, 0B copied, 0 files deleted";
-        assert_eq!(summary(&status), expected);
+        let expected = [
+            "1KiB on disk, no live data",
+            "0 jobs finished, 0B copied, 0 files deleted",
+        ];
+        assert_eq!(details(&status), expected);
     }
 }

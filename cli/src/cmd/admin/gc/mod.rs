@@ -3,10 +3,12 @@
 mod format;
 mod run;
 mod status;
+mod verdict;
 
 use clap::Subcommand;
+use nezha_client::Client;
 
-use super::each_endpoint::{Outcome, print_each};
+use super::each_endpoint::{Outcome, Scope, print_each};
 use crate::context::Context;
 use crate::error::CliError;
 
@@ -31,45 +33,52 @@ JSON keys: endpoint, paused (null if unknown), error.";
 /// `kvctl gc ...`
 #[derive(Debug, Subcommand)]
 pub enum GcCommand {
-    /// Show garbage, the running gc job and pinned files
+    /// Show whether gc is healthy, and what uses the disk
     #[command(after_help = status::EXAMPLES)]
-    Status,
+    Status {
+        /// Show the levels, limits, counters and pinned files, too
+        #[arg(long)]
+        details: bool,
+        #[command(flatten)]
+        scope: Scope,
+    },
     /// Run gc jobs until no limit is exceeded
     #[command(after_help = run::EXAMPLES)]
     Run(run::RunArgs),
     /// Pause gc, including the running job
     #[command(after_help = PAUSE_EXAMPLES)]
-    Pause,
+    Pause(Scope),
     /// Resume gc
     #[command(after_help = RESUME_EXAMPLES)]
-    Resume,
+    Resume(Scope),
 }
 
 impl GcCommand {
     /// Whether the command changes the state of a member.
     pub fn writes(&self) -> bool {
-        !matches!(self, GcCommand::Status)
+        !matches!(self, GcCommand::Status { .. })
     }
 }
 
 /// Runs a gc command.
 pub async fn run(context: &Context, command: GcCommand) -> Result<(), CliError> {
     match command {
-        GcCommand::Status => status::run(context).await,
+        GcCommand::Status { details, scope } => status::run(context, scope, details).await,
         GcCommand::Run(args) => run::run(context, args).await,
-        GcCommand::Pause => set_paused(context, true).await,
-        GcCommand::Resume => set_paused(context, false).await,
+        GcCommand::Pause(scope) => set_paused(context, scope, true).await,
+        GcCommand::Resume(scope) => set_paused(context, scope, false).await,
     }
 }
 
-async fn set_paused(context: &Context, paused: bool) -> Result<(), CliError> {
-    let request = async |endpoint: &str| {
+async fn set_paused(context: &Context, scope: Scope, paused: bool) -> Result<(), CliError> {
+    let request = async |client: &Client, endpoint: &str| {
         let (result, text) = if paused {
-            (context.client.gc_pause(endpoint).await, "paused")
+            (client.gc_pause(endpoint).await, "paused")
         } else {
-            (context.client.gc_resume(endpoint).await, "resumed")
+            (client.gc_resume(endpoint).await, "resumed")
         };
         Outcome::of("paused", result.map(|_| paused), |_| text.into())
     };
-    print_each(context, request).await
+    let outcomes = scope.call_each(context, &context.client, request).await?;
+    print_each(context, outcomes)
 }

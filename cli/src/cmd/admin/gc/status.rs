@@ -1,23 +1,29 @@
-use futures::future::join_all;
+use std::collections::BTreeSet;
+
 use nezha_api::v1::{GcLevel, GcStatusResponse, ResponseHeader};
-use nezha_client::ClientError;
+use nezha_client::{Client, ClientError};
 use nezha_support::time::format_time;
 use serde::Serialize;
 
-use super::format;
+use super::{format, verdict};
 use crate::args::Format;
+use crate::cmd::admin::each_endpoint::Scope;
 use crate::context::Context;
 use crate::error::{CliError, cause};
 use crate::output::{HeaderJson, format_bytes, format_table, print, print_json_list};
+use crate::terminal::wrap;
 
 /// Shown by `kvctl gc status --help`.
 pub const EXAMPLES: &str = "\
 Examples:
   kvctl gc status
   kvctl --endpoints 10.0.0.1:7379,10.0.0.2:7379 gc status
+  kvctl gc status --details
   kvctl gc status -w json
 
-Shows the files of each endpoint. The active log segment receives the writes. Level 0 has the sealed log
+The first sentence states whether gc is healthy on the endpoints, or names the most serious problem.
+DATA is the size of the log and value files, which --details shows by level.
+The active log segment receives the writes. Level 0 has the sealed log
 segments, level 1 sorted runs, level 2 the bottom run, level 3 old values that gc has copied. The index has
 keys and small values. LIVE includes the values of the history. GARBAGE
 is the space that gc of a whole level would free.
@@ -38,6 +44,10 @@ disk_reserve_bytes, disk_low, writes_delayed, writes_rejected), debt (l0_bytes, 
 overlap_max), history (null while it is off, or oldest_revision, start, bytes, bytes_max, value_bytes);
 only the first two if it does not respond.
 jsonl prints one member per line.";
+
+const MEMBER_HEADER: [&str; 7] = ["NODE", "GC", "DATA", "LIVE", "GARBAGE", "PINNED", "INDEX"];
+const LEVEL_HEADER: [&str; 6] = ["NODE", "LEVEL", "FILES", "BYTES", "LIVE", "GARBAGE"];
+const PIN_HEADER: [&str; 4] = ["NODE", "PINNED FILE", "BYTES", "REASON"];
 
 /// Maximum number of pinned files in the table; JSON has all of them.
 const PINS_SHOWN_MAX: usize = 10;
@@ -76,19 +86,20 @@ struct HistoryJson {
 }
 
 /// Prints the gc status of all endpoints.
-pub async fn run(context: &Context) -> Result<(), CliError> {
-    let fetch = async |endpoint: &String| EndpointGcStatus {
-        endpoint: endpoint.clone(),
-        result: context.client.gc_status(endpoint).await,
-    };
-    let endpoints = join_all(context.endpoints.iter().map(fetch)).await;
+pub async fn run(context: &Context, scope: Scope, details: bool) -> Result<(), CliError> {
+    let fetch = async |client: &Client, endpoint: &str| client.gc_status(endpoint).await;
+    let results = scope
+        .call_each(context, &context.client, fetch)
+        .await?
+        .into_iter();
+    let endpoints = Vec::from_iter(results.map(|(endpoint, result)| EndpointGcStatus { endpoint, result }));
     let format = context.table_format();
     match format {
         Format::Json | Format::Jsonl => {
             let members: Vec<GcStatusJson> = endpoints.iter().map(GcStatusJson::from).collect();
             print_json_list(format, &members)?;
         }
-        Format::Simple | Format::Table => print(text(format, &endpoints).as_bytes())?,
+        Format::Simple | Format::Table => print(text(format, &endpoints, details).as_bytes())?,
     }
     let error = endpoints.into_iter().find_map(|endpoint| endpoint.result.err());
     error.map_or(Ok(()), |error| {
@@ -96,79 +107,78 @@ pub async fn run(context: &Context) -> Result<(), CliError> {
     })
 }
 
-/// Formats the levels, a line per member, and the pinned files.
-fn text(format: Format, endpoints: &[EndpointGcStatus]) -> String {
-    const LEVELS: [&str; 8] = [
-        "NODE", "ENDPOINT", "LEVEL", "FILES", "BYTES", "LIVE", "GARBAGE", "ERROR",
-    ];
-    let mut text = format_table(format, &LEVELS, endpoints.iter().flat_map(level_rows).collect());
-    let statuses: Vec<&GcStatusResponse> = endpoints
-        .iter()
-        .filter_map(|endpoint| Some(&endpoint.result.as_ref().ok()?.1))
-        .collect();
-    for status in &statuses {
-        text.push_str(&format::summary(status));
-        text.push('\n');
+/// Formats the verdict and a row for each member, and on request the details.
+fn text(format: Format, endpoints: &[EndpointGcStatus], details: bool) -> String {
+    let mut statuses = Vec::new();
+    let mut failures = Vec::new();
+    for EndpointGcStatus { endpoint, result } in endpoints {
+        match result {
+            Ok((_, status)) => statuses.push(status),
+            Err(error) => failures.push((endpoint.as_str(), cause(error))),
+        }
     }
-    let pins: Vec<Vec<String>> = statuses.into_iter().flat_map(pin_rows).collect();
-    if !pins.is_empty() {
-        text.push_str(&format_table(
-            format,
-            &["NODE", "PINNED FILE", "BYTES", "REASON"],
-            pins,
-        ));
+    let table = |header: &[&str], rows_of: fn(&GcStatusResponse) -> Vec<Vec<String>>| {
+        let rows = Vec::from_iter(statuses.iter().copied().flat_map(rows_of));
+        (!rows.is_empty()).then(|| format_table(format, header, rows))
+    };
+    let notes = |lines_of: fn(&GcStatusResponse) -> Vec<String>| {
+        statuses.iter().flat_map(move |status| {
+            let lines = lines_of(status).into_iter();
+            lines.map(|line| wrap(&format!("{}: {line}", status.name)) + "\n")
+        })
+    };
+    let verdict = verdict::lines(&statuses, failures);
+    let mut text = String::from_iter(verdict.iter().map(|line| wrap(line) + "\n"));
+    text.extend(table(&MEMBER_HEADER, |status| vec![member_row(status)]));
+    text.extend(notes(format::summary));
+    if details {
+        text.extend(table(&LEVEL_HEADER, level_rows));
+        text.extend(notes(format::details));
+        text.extend(table(&PIN_HEADER, pin_rows));
     }
     text
 }
 
-fn level_rows(endpoint: &EndpointGcStatus) -> Vec<Vec<String>> {
-    let dashes = |count| vec!["-".to_owned(); count];
-    match &endpoint.result {
-        Err(error) => {
-            let mut row = vec!["?".into(), endpoint.endpoint.clone()];
-            row.extend(dashes(5));
-            row.push(cause(error));
-            vec![row]
-        }
-        Ok((_, status)) if status.levels.is_empty() => {
-            let mut row = vec![status.name.clone(), endpoint.endpoint.clone()];
-            row.extend(dashes(6));
-            vec![row]
-        }
-        Ok((_, status)) => {
-            let row = |level: &GcLevel| {
-                vec![
-                    status.name.clone(),
-                    endpoint.endpoint.clone(),
-                    level.level.to_string(),
-                    level.files.to_string(),
-                    format_bytes(level.bytes),
-                    format_bytes(level.live_bytes),
-                    format_bytes(level.garbage_bytes),
-                    "-".into(),
-                ]
-            };
-            let other = |(name, bytes): (&str, u64)| {
-                let mut row = vec![
-                    status.name.clone(),
-                    endpoint.endpoint.clone(),
-                    name.into(),
-                    "-".into(),
-                    format_bytes(bytes),
-                ];
-                row.extend(dashes(3));
-                row
-            };
-            let sealed = status.levels.iter().map(|level| level.bytes).sum();
+fn member_row(status: &GcStatusResponse) -> Vec<String> {
+    let pinned = if status.pins.is_empty() {
+        "-".into()
+    } else {
+        let bytes = format_bytes(status.pins.iter().map(|pin| pin.bytes).sum());
+        let reasons = BTreeSet::from_iter(status.pins.iter().map(|pin| pin.reason.as_str()));
+        format!("{bytes} ({})", Vec::from_iter(reasons).join(", "))
+    };
+    vec![
+        status.name.clone(),
+        format::activity(status).into(),
+        format_bytes(status.file_bytes),
+        format_bytes(status.live_bytes),
+        format_bytes(status.levels.iter().map(|level| level.garbage_bytes).sum()),
+        pinned,
+        match status.index_bytes {
             // Members of 0.2.0 do not report their index.
-            let index = (status.index_bytes > 0).then_some(("index", status.index_bytes));
-            let active = other(("active", status.file_bytes.saturating_sub(sealed)));
-            std::iter::once(active)
-                .chain(status.levels.iter().map(row))
-                .chain(index.map(other))
-                .collect()
-        }
-    }
+            0 => "-".into(),
+            bytes => format_bytes(bytes),
+        },
+    ]
+}
+
+fn level_rows(status: &GcStatusResponse) -> Vec<Vec<String>> {
+    let row = |level: &GcLevel| {
+        vec![
+            status.name.clone(),
+            level.level.to_string(),
+            level.files.to_string(),
+            format_bytes(level.bytes),
+            format_bytes(level.live_bytes),
+            format_bytes(level.garbage_bytes),
+        ]
+    };
+    let sealed = status.levels.iter().map(|level| level.bytes).sum();
+    let active = format_bytes(status.file_bytes.saturating_sub(sealed));
+    let active = [&status.name, "active", "-", &active, "-", "-"].map(str::to_owned);
+    let mut rows = vec![active.into()];
+    rows.extend(status.levels.iter().map(row));
+    rows
 }
 
 fn pin_rows(status: &GcStatusResponse) -> Vec<Vec<String>> {
