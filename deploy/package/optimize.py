@@ -65,7 +65,8 @@ def call_with_kvctl(env, work):
                 settings = [f"-ptable={size}", f"-precordcount={keys}", "-pfieldcount=1", f"-pfieldlength={size}"]
                 run(KVCTL, "bench", "ycsb", "--load", "--threads=64", *settings, **env)
                 for workload in "ae":
-                    limits = ["-poperationcount=0", "-pmaxexecutiontime=2"]
+                    # The instrumented programs are slow, and a timeout does not spoil the profile.
+                    limits = ["-pmaxexecutiontime=2", "--allow-failures"]
                     run(KVCTL, "bench", "ycsb", "--run", "--threads=32", f"--workload={workload}", *settings, *limits, **env)
         finally:
             watch.kill()

@@ -1,6 +1,6 @@
 //! Arguments of `kvctl bench`.
 
-use std::path::PathBuf;
+use std::{ffi::OsString, path::PathBuf};
 
 use clap::{Args, Subcommand, ValueEnum};
 
@@ -14,12 +14,23 @@ pub struct BenchArgs {
     pub command: BenchCommand,
 }
 
+impl BenchArgs {
+    /// Selects the JSON report, as `--json` does.
+    pub fn select_json(&mut self) {
+        match &mut self.command {
+            BenchCommand::Ycsb(args) => args.json = true,
+            BenchCommand::Disk(args) => args.json = true,
+            BenchCommand::Echo(args) => args.json = true,
+        }
+    }
+}
+
 /// The benchmark commands.
 #[derive(Debug, Clone, Subcommand)]
 pub enum BenchCommand {
-    /// Load or run a core workload of YCSB; every read is verified.
+    /// Load and run the core workloads of YCSB; every read is verified.
     #[command(after_help = YCSB_EXAMPLES)]
-    Ycsb(YcsbArgs),
+    Ycsb(Box<YcsbArgs>),
     /// Measure the raw disk: append records to files with an fdatasync after each.
     #[command(after_help = "Example:\n  kvctl bench disk --dir /var/lib/nezha")]
     Disk(DiskArgs),
@@ -50,46 +61,89 @@ impl Consistency {
 /// Shown by `kvctl bench ycsb --help`.
 pub const YCSB_EXAMPLES: &str = "\
 Examples (each as `kvctl bench ycsb ...` or `ycsb ...`):
-  ycsb --load --workload a -p recordcount=100000 --threads 64
-  ycsb --run --workload a -p recordcount=100000 -p operationcount=1000000 --threads 64
-  ycsb --run --workload d -p recordcount=100000 -p maxexecutiontime=30 --warmup 5 -s
-  ycsb --run -P workloads/workloadb -P my.properties --threads 64 --target 5000
-  ycsb --run --workload c -p recordcount=100000 --threads 128 --json > c.json
+  ycsb all
+  ycsb all --threads 64 -p fieldcount=1 -p fieldlength=16384
+  ycsb load --workload a -p recordcount=100000 --threads 64
+  ycsb run --workload d -p recordcount=100000 -p maxexecutiontime=30 -s
+  ycsb run -P workloads/workloadb -P my.properties -threads 64 -target 5000
 
-Load once, with the recordcount, fieldcount, fieldlength, insertorder, zeropadding and table of the \
-runs; D and E add records. With -p writeallfields=true an update is one write; without it, an update \
-reads the record, changes one field and writes it back.";
+By default, `all` loads 10,000 records, and runs each workload for 3 seconds.
 
-/// Arguments of `ycsb`. Load, threads, target, `-P`, `-p` and `-s` are those of YCSB's own client.
+`load` and `run` need the same properties for records and keys. With -p writeallfields=true an update \
+is one write; without it, an update reads the record, changes one field and writes it back.";
+
+/// Adds the second dash to a long option of the Java YCSB, such as `-threads`. Returns other words unchanged.
+pub fn translate_option(word: OsString) -> OsString {
+    match word.to_str() {
+        Some(option @ ("-threads" | "-target" | "-load" | "-db")) => format!("-{option}").into(),
+        _ => word,
+    }
+}
+
+/// The commands of `ycsb`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum YcsbCommand {
+    /// Load records under a new prefix, run A to F, delete the records, and print one table.
+    All,
+    /// Insert the records.
+    Load,
+    /// Run one workload on the loaded records.
+    Run,
+}
+
+/// Arguments of `ycsb`. They include those of YCSB and go-ycsb; see [`translate_option`].
 #[derive(Debug, Clone, Args)]
 pub struct YcsbArgs {
-    /// Insert the records.
+    /// Phases to run [default: run, or load if the property dotransactions is false]
+    #[arg(value_enum, conflicts_with_all = ["load", "run"])]
+    pub command: Option<YcsbCommand>,
+    /// Name of the database, as in the command lines of YCSB; kvctl always calls Nezha.
+    pub database: Option<String>,
+    /// The same as the argument DATABASE.
+    #[arg(long, hide = true, conflicts_with = "database")]
+    pub db: Option<String>,
+    /// The same as the command load.
     #[arg(long, conflicts_with = "run")]
     pub load: bool,
-    /// Run the transactions; this is the default unless the property dotransactions is false.
-    #[arg(long)]
+    /// The same as the command run.
+    #[arg(short = 't', long)]
     pub run: bool,
     /// A core workload of YCSB, a to f; files and -p override its properties.
     #[arg(long, value_name = "LETTER", value_parser = ["a", "b", "c", "d", "e", "f"])]
     pub workload: Option<String>,
     /// A file of properties; may be repeated, later files override earlier ones.
-    #[arg(short = 'P', value_name = "FILE")]
+    #[arg(short = 'P', long = "property_file", value_name = "FILE")]
     pub files: Vec<PathBuf>,
     /// A property; overrides all files.
-    #[arg(short = 'p', value_name = "NAME=VALUE", value_parser = parse_assignment)]
+    #[arg(short = 'p', long = "prop", value_name = "NAME=VALUE", value_parser = parse_assignment)]
     pub properties: Vec<(String, String)>,
-    /// Clients, each with one operation in flight; overrides the property threadcount [default: 1]
+    /// Clients, each with one operation in flight; overrides the property threadcount [default: 1; all: 32]
     #[arg(long, value_name = "N")]
     pub threads: Option<u32>,
     /// Operations to begin per second, even while earlier ones are unanswered; overrides the property target.
     #[arg(long, value_name = "N")]
     pub target: Option<u64>,
-    /// Seconds of warm-up before the measurement.
-    #[arg(long, value_name = "S", default_value_t = 0.0, value_parser = parse_seconds)]
-    pub warmup: f64,
+    /// Prefix of the keys; overrides the property table [default: usertable; all: ycsb]
+    #[arg(long, value_name = "NAME")]
+    pub table: Option<String>,
+    /// Seed for the choices of keys and operations [default: a new one for each run]
+    #[arg(long, value_name = "N")]
+    pub seed: Option<u64>,
+    /// Exit with 0 although some operations failed; a wrong read is still an error.
+    #[arg(long)]
+    pub allow_failures: bool,
+    /// Seconds of warm-up before the measurement; overrides the property warmuptime [default: 0]
+    #[arg(long, value_name = "S", value_parser = parse_seconds)]
+    pub warmup: Option<f64>,
     /// Print a status line on stderr each second, even if that is not a terminal.
     #[arg(short = 's', long)]
     pub status: bool,
+    /// Print the status line at this interval, in seconds.
+    #[arg(long, value_name = "S")]
+    pub interval: Option<u64>,
+    /// Text in front of each status line.
+    #[arg(short = 'l', long, value_name = "TEXT")]
+    pub label: Option<String>,
     /// Consistency of reads.
     #[arg(long, value_enum, default_value = "linearizable")]
     pub consistency: Consistency,
@@ -258,6 +312,7 @@ mod tests {
             "disk",
             "disk --dir d --writers 0",
             "ycsb --load --run",
+            "ycsb all --load",
             "ycsb --workload g",
             "ycsb -p recordcount",
             "ycsb --threads x",

@@ -8,6 +8,9 @@ pub const NOT_CONNECTED: &str = "not connected";
 /// Kinds of failures to find a member that leads.
 const UNREACHABLE: [&str; 3] = [NOT_CONNECTED, "NO_LEADER", "NOT_LEADER"];
 
+/// Kinds of failures to log in.
+const UNAUTHENTICATED: [&str; 2] = ["USER_REQUIRED", "LOGIN_FAILED"];
+
 /// Errors of a run that decide its exit code: `downcast_ref` finds them in the error of [`run`](crate::run).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BenchError {
@@ -15,12 +18,16 @@ pub enum BenchError {
     Usage(String),
     /// No connection to a member, or no leader.
     Unreachable(String),
+    /// The login failed, or the user lacks a permission.
+    Denied(String),
 }
 
 impl fmt::Display for BenchError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            BenchError::Usage(text) | BenchError::Unreachable(text) => f.write_str(text),
+            BenchError::Usage(text) | BenchError::Unreachable(text) | BenchError::Denied(text) => {
+                f.write_str(text)
+            }
         }
     }
 }
@@ -28,11 +35,12 @@ impl fmt::Display for BenchError {
 impl std::error::Error for BenchError {}
 
 /// The exit code for an error of [`run`](crate::run), as in `kvctl --help`: 2 for wrong usage or a local file
-/// error, 3 without a connection or a leader, else 4.
+/// error, 3 without a connection or a leader, 14 without a permission, else 4.
 pub fn exit_code(error: &anyhow::Error) -> u8 {
     match error.downcast_ref::<BenchError>() {
         Some(BenchError::Usage(_)) => 2,
         Some(BenchError::Unreachable(_)) => 3,
+        Some(BenchError::Denied(_)) => 14,
         None if error.is::<std::io::Error>() => 2,
         None => 4,
     }
@@ -40,9 +48,17 @@ pub fn exit_code(error: &anyhow::Error) -> u8 {
 
 /// The error of a run in which all operations failed with these kinds of errors.
 pub(crate) fn error_of_run<'a>(kinds: impl IntoIterator<Item = &'a str>, text: String) -> anyhow::Error {
-    let mut kinds = kinds.into_iter().peekable();
-    if kinds.peek().is_some() && kinds.all(|kind| UNREACHABLE.contains(&kind)) {
+    let kinds = Vec::from_iter(kinds);
+    let are_all = |known: &[&str]| !kinds.is_empty() && kinds.iter().all(|kind| known.contains(kind));
+    if are_all(&UNREACHABLE) {
         BenchError::Unreachable(text).into()
+    } else if are_all(&UNAUTHENTICATED) {
+        BenchError::Denied(format!("{text}\ncheck --user and its password")).into()
+    } else if are_all(&["PERMISSION_DENIED"]) {
+        BenchError::Denied(format!(
+            "{text}\nset --table to a prefix that the user can read and write"
+        ))
+        .into()
     } else {
         anyhow::Error::msg(text)
     }

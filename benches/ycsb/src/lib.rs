@@ -1,7 +1,7 @@
 //! Load generator that runs YCSB's core workloads, and probes of the raw disk and the network.
 //!
 //! `kvctl bench` parses [`BenchArgs`] and calls [`run`]. The program `ycsb` adds a [`Driver`] for etcd and
-//! calls [`run_workload`]. It is a crate of its own, because etcd's client needs protoc.
+//! calls [`Benchmark::run`]. It is a crate of its own, because etcd's client needs protoc.
 //!
 //! Names, defaults and semantics of the workloads are those of YCSB
 //! (<https://github.com/brianfrankcooper/YCSB>). They differ where a store of plain keys and values makes it
@@ -9,7 +9,9 @@
 //! back (`client.rs`). Every read is verified.
 #![forbid(unsafe_code)]
 
+mod all;
 mod args;
+mod benchmark;
 mod driver;
 mod errors;
 mod histogram;
@@ -20,10 +22,10 @@ mod size;
 mod values;
 mod workload;
 
-pub use args::{BenchArgs, Consistency, YCSB_EXAMPLES, YcsbArgs};
+pub use args::{BenchArgs, Consistency, YCSB_EXAMPLES, YcsbArgs, translate_option};
+pub use benchmark::Benchmark;
 pub use driver::{Driver, ScannedRecord, nezha::NezhaDriver};
 pub use errors::{BenchError, NOT_CONNECTED, OpError, exit_code};
-pub use runner::run_workload;
 
 use anyhow::Context;
 use futures::future::LocalBoxFuture;
@@ -35,7 +37,7 @@ use crate::probes::{disk, echo};
 /// Runs one benchmark command against `endpoints` (`host:port`, or with `http://`) and prints its report on
 /// stdout. `options` configure the clients of Nezha.
 ///
-/// Errors: bad arguments, no operation succeeded, or a value that was read differs from the one written for
+/// Errors: bad arguments, an operation failed, or a value that was read differs from the one written for
 /// its key. `downcast_ref` finds a [`BenchError`], or the [`std::io::Error`] of a local file, in some of
 /// them.
 /// Blocking: no; the disk probe runs on its own threads.
@@ -51,10 +53,9 @@ pub fn run(
 async fn run_command(args: BenchArgs, endpoints: Vec<String>, options: ClientOptions) -> anyhow::Result<()> {
     match args.command {
         BenchCommand::Ycsb(args) => {
-            let drivers = NezhaDriver::connect(&args, &endpoints, options)?;
-            run_workload(&args, "nezha", drivers)
-                .await
-                .context("cannot run the YCSB workload")
+            let benchmark = Benchmark::new(*args, "nezha", endpoints)?;
+            let drivers = NezhaDriver::connect(&benchmark.args, &benchmark.endpoints, options)?;
+            benchmark.run(drivers).await.context("YCSB failed")
         }
         BenchCommand::Disk(disk) => tokio::task::spawn_blocking(move || disk::run(&disk))
             .await

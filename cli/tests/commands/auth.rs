@@ -101,6 +101,7 @@ fn commands_run_as_the_user() {
         ("alice", "lock app/lock -- printenv KVCTL_USER", 0),
         ("alice", "lock app/lock -- printenv KVCTL_PASSWORD", 1),
         ("alice", "put k v", 14),
+        ("alice", "bench ycsb all", 14),
         ("alice", "watch k", 14),
         ("alice", "check replicas", 14),
         ("alice", "user list", 14),
@@ -115,6 +116,18 @@ fn commands_run_as_the_user() {
         assert_eq!(output.code, Some(code), "{user}: {line}: {output:?}");
         assert!(code != 14 || output.stdout.is_empty(), "{line}: {output:?}");
     }
+}
+
+#[test]
+fn all_ycsb_workloads_need_only_one_prefix() {
+    let server = with_users("");
+    server.insert(&[("app/k", "v")]);
+    enable(&server);
+    let line = "bench ycsb all --table app/ -threads 4 -p recordcount=20 -p operationcount=20 -w json";
+    let output = run_as(&server, "alice", line);
+    assert_eq!(output.code, Some(0), "{output:?}");
+    assert_eq!(output.json()["phases"][6]["ops"], 20);
+    run_as(&server, "alice", "scan app/ --keys-only").prints("app/k\n");
 }
 
 #[test]

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use etcd_client::{
-    Client, Compare, CompareOp, ConnectOptions, Error, GetOptions, KvClient, Txn, TxnOp, TxnOpResponse,
+    Client, Compare, CompareOp, ConnectOptions, DeleteOptions, Error, GetOptions, KvClient, Txn, TxnOp,
+    TxnOpResponse,
 };
 use nezha_ycsb::{Consistency, Driver, NOT_CONNECTED, OpError, ScannedRecord, YcsbArgs};
 use parking_lot::Mutex;
@@ -195,6 +196,26 @@ impl Driver for EtcdDriver {
                 (Bytes::from(key), Bytes::from(value))
             })
             .collect())
+    }
+
+    async fn keys(&mut self, start: Bytes, end: Bytes, limit: u64) -> Result<Vec<Bytes>, OpError> {
+        let limit = i64::try_from(limit).unwrap_or(i64::MAX);
+        let options = GetOptions::new()
+            .with_range(end)
+            .with_limit(limit)
+            .with_keys_only();
+        let answer = self.stub().get(start, Some(options)).await;
+        let rows = answer.map_err(|error| error_of(&error, false))?.take_kvs();
+        Ok(rows
+            .into_iter()
+            .map(|row| row.into_key_value().0.into())
+            .collect())
+    }
+
+    async fn delete_range(&mut self, start: Bytes, end: Bytes) -> Result<(), OpError> {
+        let options = DeleteOptions::new().with_range(end);
+        let answer = self.stub().delete(start, Some(options)).await;
+        answer.map(|_| ()).map_err(|error| error_of(&error, true))
     }
 
     fn failed(&mut self) {

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, ValueEnum};
 use nezha_client::{ClientOptions, Dialer};
-use nezha_ycsb::{NezhaDriver, YCSB_EXAMPLES, YcsbArgs, exit_code, run_workload};
+use nezha_ycsb::{Benchmark, NezhaDriver, YCSB_EXAMPLES, YcsbArgs, exit_code, translate_option};
 
 use crate::driver::{EtcdDriver, Members};
 
@@ -24,7 +24,7 @@ enum DriverKind {
     EtcdTxn,
 }
 
-/// Load or run a core workload of YCSB against Nezha or etcd; every read is verified
+/// Load and run the core workloads of YCSB against Nezha or etcd; every read is verified
 #[derive(Debug, Parser)]
 #[command(name = "ycsb", version, after_help = YCSB_EXAMPLES, max_term_width = 110)]
 struct Cli {
@@ -37,8 +37,9 @@ struct Cli {
     )]
     #[arg(default_value = "127.0.0.1:7379")]
     endpoints: Vec<String>,
-    /// API of the store, and how it is called
+    /// API of the store, and how it is called; the database name etcd also selects its driver
     #[arg(long, value_enum, default_value = "nezha")]
+    #[arg(default_value_if("database", "etcd", "etcd"))]
     driver: DriverKind,
     /// Members that the drivers for etcd call
     #[arg(long, value_enum, default_value = "leader")]
@@ -49,6 +50,8 @@ struct Cli {
 
 async fn run(cli: Cli) -> anyhow::Result<()> {
     let name = cli.driver.to_possible_value().expect("no driver is hidden");
+    let benchmark = Benchmark::new(cli.ycsb, name.get_name(), cli.endpoints)?;
+    let Benchmark { args, endpoints, .. } = &benchmark;
     match cli.driver {
         DriverKind::Nezha | DriverKind::NezhaUnary => {
             let options = ClientOptions {
@@ -56,20 +59,20 @@ async fn run(cli: Cli) -> anyhow::Result<()> {
                 pipelined: cli.driver == DriverKind::Nezha,
                 ..ClientOptions::default()
             };
-            let drivers = NezhaDriver::connect(&cli.ycsb, &cli.endpoints, options)?;
-            run_workload(&cli.ycsb, name.get_name(), drivers).await
+            let drivers = NezhaDriver::connect(args, endpoints, options)?;
+            benchmark.run(drivers).await
         }
         DriverKind::Etcd | DriverKind::EtcdTxn => {
             let in_txn = cli.driver == DriverKind::EtcdTxn;
-            let drivers = EtcdDriver::connect(&cli.ycsb, &cli.endpoints, cli.members, in_txn).await?;
-            run_workload(&cli.ycsb, name.get_name(), drivers).await
+            let drivers = EtcdDriver::connect(args, endpoints, cli.members, in_txn).await?;
+            benchmark.run(drivers).await
         }
     }
 }
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    match run(Cli::parse()).await {
+    match run(Cli::parse_from(std::env::args_os().map(translate_option))).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             nezha_support::errln!("error: {error:#}");

@@ -27,6 +27,17 @@ pub trait Driver: Clone + Send + 'static {
         limit: u64,
     ) -> impl Future<Output = Result<Vec<ScannedRecord>, OpError>> + Send;
 
+    /// Returns the first `limit` keys of `[start, end)`. This read is always linearizable.
+    fn keys(
+        &mut self,
+        start: Bytes,
+        end: Bytes,
+        limit: u64,
+    ) -> impl Future<Output = Result<Vec<Bytes>, OpError>> + Send;
+
+    /// Deletes the keys of `[start, end)`.
+    fn delete_range(&mut self, start: Bytes, end: Bytes) -> impl Future<Output = Result<(), OpError>> + Send;
+
     /// Called after a failure or a timeout, so that the next operation can use another member.
     fn failed(&mut self) {}
 }

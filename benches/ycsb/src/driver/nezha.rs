@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use nezha_api::v1;
-use nezha_client::{Client, ClientError, ClientOptions, FailureKind};
+use nezha_api::{etcd, v1};
+use nezha_client::{Client, ClientError, ClientOptions, FailureKind, Scan};
 
 use super::{Driver, ScannedRecord};
 use crate::args::{Consistency, YcsbArgs};
@@ -64,19 +64,44 @@ impl Driver for NezhaDriver {
     }
 
     async fn scan(&mut self, start: Bytes, end: Bytes, limit: u64) -> Result<Vec<ScannedRecord>, OpError> {
-        let mut scan = self.client.scan(v1::ScanRequest {
+        let scan = self.client.scan(v1::ScanRequest {
             start,
             end,
             limit_rows: limit,
             consistency: self.consistency.into(),
             ..v1::ScanRequest::default()
         });
-        let mut rows = Vec::new();
-        while let Some(row) = scan.next().await.map_err(|error| error_of_client(&error))? {
-            rows.push((row.key, row.value));
-        }
-        Ok(rows)
+        read_rows(scan).await
     }
+
+    async fn keys(&mut self, start: Bytes, end: Bytes, limit: u64) -> Result<Vec<Bytes>, OpError> {
+        let scan = self.client.scan(v1::ScanRequest {
+            start,
+            end,
+            limit_rows: limit,
+            keys_only: true,
+            ..v1::ScanRequest::default()
+        });
+        Ok(read_rows(scan).await?.into_iter().map(|(key, _)| key).collect())
+    }
+
+    async fn delete_range(&mut self, start: Bytes, end: Bytes) -> Result<(), OpError> {
+        let request = etcd::DeleteRangeRequest {
+            key: start,
+            range_end: end,
+            prev_kv: false,
+        };
+        let deleted = self.client.delete_range(request).await;
+        deleted.map(|_| ()).map_err(|error| error_of_client(&error))
+    }
+}
+
+async fn read_rows(mut scan: Scan) -> Result<Vec<ScannedRecord>, OpError> {
+    let mut rows = Vec::new();
+    while let Some(row) = scan.next().await.map_err(|error| error_of_client(&error))? {
+        rows.push((row.key, row.value));
+    }
+    Ok(rows)
 }
 
 /// Converts an error of the Rust client.

@@ -4,7 +4,9 @@ use std::{collections::BTreeMap, fmt, time::Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::{errors::ErrorCounts, histogram::Latencies, runner::settings::Interval};
+use crate::{
+    errors::ErrorCounts, histogram::Latencies, report::timeline::Timeline, runner::settings::Interval,
+};
 
 /// Shards of the recorder, at most. One for each client would take 200 KB of histogram per client and
 /// operation.
@@ -70,6 +72,17 @@ pub(crate) struct Series {
     pub(crate) failed: bool,
 }
 
+impl Series {
+    /// The series that has the plain name of `section`.
+    pub(crate) const fn plain(section: Section) -> Series {
+        Series {
+            intended: false,
+            section,
+            failed: false,
+        }
+    }
+}
+
 impl fmt::Display for Series {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let intended = if self.intended { "Intended-" } else { "" };
@@ -100,6 +113,7 @@ impl StartTime {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Measurements {
     pub(crate) latencies: BTreeMap<Series, Latencies>,
+    pub(crate) timeline: Timeline,
     pub(crate) returns: BTreeMap<(Section, Return), u64>,
     /// Inserts of a load and transactions, by whether they succeeded.
     pub(crate) ops: u64,
@@ -124,7 +138,9 @@ impl Measurements {
                 failed,
             };
             let latencies = self.latencies.entry(series).or_insert_with(Latencies::new);
-            latencies.record(ended.saturating_duration_since(from));
+            let latency = ended.saturating_duration_since(from);
+            latencies.record(latency);
+            self.timeline.record(series, ended, latency);
         };
         match interval {
             Interval::Operation => count(false, start.actual),
@@ -155,6 +171,7 @@ impl Measurements {
         for (key, count) in other.returns {
             *self.returns.entry(key).or_insert(0) += count;
         }
+        self.timeline.merge(other.timeline);
         self.ops += other.ops;
         self.failed_ops += other.failed_ops;
         self.bytes_put += other.bytes_put;
@@ -169,15 +186,22 @@ impl Measurements {
 #[derive(Debug)]
 pub(crate) struct Recorder {
     shards: Vec<Mutex<Measurements>>,
+    /// The initial state of each shard.
+    empty: Measurements,
 }
 
 impl Recorder {
-    /// A recorder for `clients` clients.
-    pub(crate) fn new(clients: usize) -> Recorder {
+    /// A recorder for `clients` clients. `timeline` must be empty.
+    pub(crate) fn new(clients: usize, timeline: Timeline) -> Recorder {
+        let empty = Measurements {
+            timeline,
+            ..Measurements::default()
+        };
         Recorder {
             shards: (0..clients.clamp(1, SHARDS_MAX))
-                .map(|_| Mutex::default())
+                .map(|_| Mutex::new(empty.clone()))
                 .collect(),
+            empty,
         }
     }
 
@@ -190,7 +214,7 @@ impl Recorder {
     pub(crate) fn take(&self) -> Measurements {
         let mut all = Measurements::default();
         for shard in &self.shards {
-            let taken = std::mem::take(&mut *shard.lock());
+            let taken = std::mem::replace(&mut *shard.lock(), self.empty.clone());
             all.merge(taken);
         }
         all
@@ -253,7 +277,7 @@ mod tests {
 
     #[test]
     fn taking_gives_everything_once() {
-        let recorder = Recorder::new(40);
+        let recorder = Recorder::new(40, Timeline::default());
         for client in 0..40 {
             let mut measurements = recorder.of(client);
             measurements.record(Section::Read, start(Duration::ZERO), false, Interval::Operation);

@@ -1,21 +1,25 @@
 //! The report of a run: YCSB's text, or a JSON line.
 
 pub(crate) mod measurements;
+pub(crate) mod output;
 pub(crate) mod process;
 pub(crate) mod progress;
 #[cfg(test)]
 mod tests;
+pub(crate) mod timeline;
 
-use std::{collections::BTreeMap, fmt::Write, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use serde::Serialize;
 
 use crate::{
-    args::YcsbArgs,
+    benchmark::Benchmark,
     histogram::{Latencies, LatencySummary},
     report::measurements::{Section, Series},
+    report::output::Exporter,
     report::process::ProcessReport,
     report::progress::{Samples, Second},
+    report::timeline::Timeline,
     runner::settings::Settings,
 };
 
@@ -33,15 +37,29 @@ pub(crate) struct RunResult {
     pub(crate) left: u64,
     /// Bytes of keys and values that the warm-up put; `samples` has those of the measurement.
     pub(crate) warmup_bytes_put: u64,
+    /// Operations that failed in the warm-up.
+    pub(crate) warmup_failed: u64,
+    /// After a workload, all records below this number exist.
+    pub(crate) records: u64,
     /// CPU seconds of the load generator during the measurement.
     pub(crate) client_cpu_seconds: f64,
     pub(crate) processes: Vec<ProcessReport>,
 }
 
+impl RunResult {
+    /// Returns the number of failed operations, including those of the warm-up.
+    pub(crate) fn failures(&self) -> u64 {
+        self.samples.total.failed_ops + self.warmup_failed
+    }
+}
+
 /// The report as YCSB prints it: lines of `[SECTION], measure, value`. The throughput excludes failed
 /// operations. Each process of `--pids` has a section of its own.
 pub(crate) fn text(settings: &Settings, result: &RunResult) -> String {
-    let mut lines = Lines::default();
+    let mut lines = Lines {
+        exporter: settings.output.exporter,
+        lines: Vec::new(),
+    };
     let total = &result.samples.total;
     let ms = result.elapsed.as_millis();
     lines.put("OVERALL", "RunTime(ms)", ms);
@@ -68,16 +86,18 @@ pub(crate) fn text(settings: &Settings, result: &RunResult) -> String {
                 lines.put(&section.to_string(), &format!("Return={what}"), count);
             }
         }
+        lines.time_series(Series::plain(section), &total.timeline);
     }
     for (series, latencies) in &total.latencies {
         if series.intended || series.failed {
             lines.latencies(&series.to_string(), latencies, &settings.percentiles);
+            lines.time_series(*series, &total.timeline);
         }
     }
     for process in &result.processes {
         lines.process(process);
     }
-    lines.text
+    lines.finish()
 }
 
 /// Operations that succeeded, per second.
@@ -85,14 +105,34 @@ pub(crate) fn throughput(result: &RunResult) -> f64 {
     result.samples.total.ops as f64 / result.elapsed.as_secs_f64().max(1e-6)
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Lines {
-    text: String,
+    exporter: Exporter,
+    lines: Vec<String>,
 }
 
 impl Lines {
+    /// Adds a line. `value` is a number, and the names need no escapes in JSON.
     fn put(&mut self, section: &str, measure: &str, value: impl std::fmt::Display) {
-        writeln!(self.text, "[{section}], {measure}, {value}").expect("a String takes all text");
+        self.lines.push(match self.exporter {
+            Exporter::Text => format!("[{section}], {measure}, {value}"),
+            Exporter::Json | Exporter::JsonArray => {
+                format!(r#"{{"metric": "{section}", "measurement": "{measure}", "value": {value}}}"#)
+            }
+        });
+    }
+
+    fn finish(self) -> String {
+        match self.exporter {
+            Exporter::Text | Exporter::Json => self.lines.join("\n"),
+            Exporter::JsonArray => format!("[\n{}\n]", self.lines.join(",\n")),
+        }
+    }
+
+    fn time_series(&mut self, series: Series, timeline: &Timeline) {
+        for (ms, average) in timeline.averages(series) {
+            self.put(&series.to_string(), &ms.to_string(), format!("{average:?}"));
+        }
     }
 
     fn latencies(&mut self, section: &str, latencies: &Latencies, percentiles: &[f64]) {
@@ -149,6 +189,7 @@ pub(crate) struct Json<'r> {
     phase: &'static str,
     workload: Option<&'r str>,
     consistency: &'static str,
+    seed: u64,
     threads: u32,
     connections: u32,
     target: Option<f64>,
@@ -186,32 +227,37 @@ struct Operations {
     latency_us: LatencySummary,
     /// Return codes; empty for series of latencies only.
     returns: BTreeMap<String, u64>,
+    /// For a time series: the start (ms) and the average latency (us) of each window.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    timeseries: Vec<(u64, f64)>,
 }
 
 impl Json<'_> {
     /// The JSON line of a result.
     pub(crate) fn new<'r>(
-        args: &'r YcsbArgs,
-        driver: &'r str,
+        benchmark: &'r Benchmark,
         settings: &'r Settings,
         result: &'r RunResult,
     ) -> Json<'r> {
+        let Benchmark { args, driver, .. } = benchmark;
         let total = &result.samples.total;
+        let operations_of = |series, latencies: &Latencies| Operations {
+            count: latencies.count(),
+            latency_us: latencies.summary(),
+            returns: BTreeMap::new(),
+            timeseries: total.timeline.averages(series).collect(),
+        };
         let mut operations: BTreeMap<String, Operations> = total
             .latencies
             .iter()
-            .map(|(series, latencies)| (series.to_string(), operations_of(latencies)))
+            .map(|(series, latencies)| (series.to_string(), operations_of(*series, latencies)))
             .collect();
         let none = Latencies::new();
         for ((section, what), count) in &total.returns {
-            let series = Series {
-                intended: false,
-                section: *section,
-                failed: false,
-            };
+            let series = Series::plain(*section);
             operations
                 .entry(series.to_string())
-                .or_insert_with(|| operations_of(&none))
+                .or_insert_with(|| operations_of(series, &none))
                 .returns
                 .insert(what.to_string(), *count);
         }
@@ -220,6 +266,7 @@ impl Json<'_> {
             phase: settings.phase.name(),
             workload: args.workload.as_deref(),
             consistency: args.consistency.name(),
+            seed: settings.seed,
             threads: settings.threads,
             connections: args.connections,
             target: settings.target,
@@ -241,13 +288,5 @@ impl Json<'_> {
             processes: &result.processes,
             properties: &settings.properties,
         }
-    }
-}
-
-fn operations_of(latencies: &Latencies) -> Operations {
-    Operations {
-        count: latencies.count(),
-        latency_us: latencies.summary(),
-        returns: BTreeMap::new(),
     }
 }

@@ -30,6 +30,8 @@ pub(crate) struct StatusLine {
     pub(crate) interval: Duration,
     /// Operations of the whole run; `None` when time ends it.
     pub(crate) operations: Option<u64>,
+    /// Omits the time of day, the latencies, and the line at the end.
+    pub(crate) is_brief: bool,
 }
 
 /// The measurements of a run, in total and by second.
@@ -100,10 +102,14 @@ async fn sample(
             samples.total.merge(counted);
             let since = now - shown;
             // The interval between two ticks may be slightly shorter than requested.
-            if done || since + Duration::from_millis(100) >= status_line.interval {
+            if (done && !status_line.is_brief) || since + Duration::from_millis(100) >= status_line.interval {
                 let interval = std::mem::take(&mut unshown);
                 let line = format_status_line(status_line, now - began, since, samples.total.ops, &interval);
-                nezha_support::errln!("{} {line}", timestamp(unix_us() / 1_000));
+                if status_line.is_brief {
+                    nezha_support::errln!("{line}");
+                } else {
+                    nezha_support::errln!("{} {line}", timestamp(unix_us() / 1_000));
+                }
                 shown = now;
             }
         } else {
@@ -141,8 +147,10 @@ fn format_status_line(
     if interval.failed_ops > 0 {
         line += &format!("{} failed; ", interval.failed_ops);
     }
-    for (series, latencies) in &interval.latencies {
-        line += &summary(series, latencies);
+    if !status_line.is_brief {
+        for (series, latencies) in &interval.latencies {
+            line += &summary(series, latencies);
+        }
     }
     line.trim_end().to_owned()
 }
@@ -209,6 +217,7 @@ mod tests {
     use super::*;
     use crate::{
         report::measurements::{Section, StartTime},
+        report::timeline::Timeline,
         runner::settings::Interval,
     };
 
@@ -217,6 +226,7 @@ mod tests {
             label: label.to_owned(),
             interval: Duration::from_secs(1),
             operations,
+            is_brief: false,
         }
     }
 
@@ -270,7 +280,7 @@ mod tests {
 
     #[tokio::test]
     async fn every_count_is_in_the_total_and_in_one_second() {
-        let recorder = Arc::new(Recorder::new(2));
+        let recorder = Arc::new(Recorder::new(2, Timeline::default()));
         let sampler = Sampler::start(recorder.clone(), None);
         for _ in 0..130 {
             recorder.of(0).ops += 1;

@@ -10,15 +10,8 @@ use crate::{
     report::progress::Samples,
 };
 
-#[derive(clap::Parser)]
-struct Cli {
-    #[command(flatten)]
-    args: YcsbArgs,
-}
-
-fn args(line: &str) -> YcsbArgs {
-    let words = std::iter::once("ycsb").chain(line.split_whitespace());
-    <Cli as clap::Parser>::try_parse_from(words).unwrap().args
+fn benchmark(line: &str) -> Benchmark {
+    Benchmark::parse(line).unwrap()
 }
 
 fn latencies(us: &[u64]) -> Latencies {
@@ -74,6 +67,8 @@ fn result() -> RunResult {
         elapsed: Duration::from_millis(2_500),
         stopped: None,
         left: 0,
+        warmup_failed: 0,
+        records: 0,
         began_unix_us: 1_795_000_000_000_000,
         warmup_bytes_put: 32,
         client_cpu_seconds: 0.25,
@@ -92,7 +87,7 @@ fn result() -> RunResult {
 #[test]
 fn the_text_is_ycsbs() {
     let (settings, _) =
-        Settings::resolve(&args("--workload a -p hdrhistogram.percentiles=95,99,99.9")).unwrap();
+        Settings::resolve(&benchmark("--workload a -p hdrhistogram.percentiles=95,99,99.9")).unwrap();
     let expected = "\
 [OVERALL], RunTime(ms), 2500
 [OVERALL], Throughput(ops/sec), 2.0
@@ -156,20 +151,20 @@ fn the_text_is_ycsbs() {
 [PROCESS-7], Resident(bytes), 1000
 [PROCESS-7], ResidentPeak(bytes), 2000
 ";
-    assert_eq!(text(&settings, &result()), expected);
+    assert_eq!(text(&settings, &result()) + "\n", expected);
 }
 
 #[test]
 fn the_json_line_has_everything() {
-    let args = args("--workload a --target 100 --threads 4");
-    let (settings, _) = Settings::resolve(&args).unwrap();
+    let benchmark = benchmark("--workload a --target 100 --threads 4");
+    let (settings, _) = Settings::resolve(&benchmark).unwrap();
     let result = result();
-    let line = serde_json::to_string(&Json::new(&args, "etcd", &settings, &result)).unwrap();
+    let line = serde_json::to_string(&Json::new(&benchmark, &settings, &result)).unwrap();
     assert!(!line.contains('\n'));
     let json: serde_json::Value = serde_json::from_str(&line).unwrap();
     assert_eq!(
         (json["driver"].as_str(), json["phase"].as_str()),
-        (Some("etcd"), Some("run"))
+        (Some("fake"), Some("run"))
     );
     assert_eq!(
         (json["threads"].as_u64(), json["target"].as_f64()),

@@ -18,6 +18,7 @@ use crate::{
     report::measurements::{Recorder, Return, Section, StartTime},
     runner::arrivals::Arrivals,
     runner::settings::{Interval, Phase},
+    values::mix,
     workload::Workload,
     workload::generators::{KeyChooser, Operation},
     workload::inserts::Inserts,
@@ -33,6 +34,7 @@ const PAUSE_MS: std::ops::RangeInclusive<u64> = 2..=8;
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) phase: Phase,
+    pub(crate) seed: u64,
     pub(crate) workload: Workload,
     pub(crate) records: Records,
     pub(crate) inserts: Inserts,
@@ -170,14 +172,16 @@ pub(crate) struct Client<D> {
 }
 
 impl<D: Driver> Client<D> {
-    /// Client `number`, which also seeds its choices.
+    /// Client `number`. Its choices follow from this number and the seed of the run.
     pub(crate) fn new(number: usize, driver: D, shared: Arc<Shared>, chooser: KeyChooser) -> Client<D> {
+        // Without `mix`, runs with adjacent seeds would share the sequences of all clients but one.
+        let seed = mix(shared.seed).wrapping_add(number as u64);
         Client {
             number,
             driver,
             shared,
             chooser,
-            random: Xoshiro256PlusPlus::seed_from_u64(number as u64),
+            random: Xoshiro256PlusPlus::seed_from_u64(seed),
             writes: number as u64,
             bytes_put: 0,
             bytes_read: 0,
@@ -239,7 +243,8 @@ impl<D: Driver> Client<D> {
                     [kind.as_str()],
                     format!(
                         "the load stopped: a record could not be inserted in {attempts} attempts: {kind}: \
-                         {message}; raise the property core_workload_insertion_retry_limit"
+                         {message}; if this error is temporary, raise the property \
+                         core_workload_insertion_retry_limit"
                     ),
                 ));
             }
@@ -407,7 +412,7 @@ impl<D: Driver> Client<D> {
         RequestError::wrong(
             Return::NotFound,
             format!(
-                "key {key:?} does not exist; if it was never loaded, run --load with the same recordcount, \
+                "key {key:?} does not exist; if it was never loaded, run `load` with the same recordcount, \
                  insertorder, zeropadding and table"
             ),
         )
@@ -422,7 +427,7 @@ impl<D: Driver> Client<D> {
             None => chosen,
         };
         let start = records.key_of_name(name);
-        let rows = Box::pin(self.driver.scan(start.clone(), records.end(), limit)).await?;
+        let rows = Box::pin(self.driver.scan(start.clone(), records.layout().end(), limit)).await?;
         if rows.first().is_none_or(|(first, _)| *first != start) {
             return Err(self.missing((name == chosen).then_some(number), &start));
         }

@@ -16,12 +16,15 @@ use anyhow::{Context, ensure};
 use tokio::task::JoinSet;
 
 use crate::{
-    args::YcsbArgs,
+    args::{YcsbArgs, YcsbCommand},
+    benchmark::Benchmark,
     driver::Driver,
     errors::{BenchError, error_of_run},
     report::measurements::Recorder,
+    report::output::Sink,
     report::process::{self, ProcessReport},
     report::progress::{Sampler, StatusLine, unix_us},
+    report::timeline::Timeline,
     report::{self, RunResult},
     runner::arrivals::Arrivals,
     runner::client::{Client, Shared, Stage},
@@ -32,37 +35,50 @@ use crate::{
     workload::scan_check::{LoadedKeys, RECORDS_MAX},
 };
 
-/// Loads or runs a workload and prints its report on stdout; notes and the status line go to stderr.
-///
-/// The clients use clones of `drivers`, round-robin. `name` is the name of the driver in the JSON line.
-///
-/// Errors: bad arguments or properties, a record that cannot be loaded, a wrong or missing record, no
-/// operation succeeded.
-pub async fn run_workload<D: Driver>(args: &YcsbArgs, name: &str, drivers: Vec<D>) -> anyhow::Result<()> {
-    let (settings, notes) = Settings::resolve(args)?;
-    for note in notes {
-        nezha_support::errln!("note: {note}");
-    }
+/// Interval of the progress lines within a phase of `all`.
+const BRIEF_STATUS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Loads or runs one workload, and writes its report.
+pub(crate) async fn run_phase<D: Driver>(benchmark: &Benchmark, drivers: Vec<D>) -> anyhow::Result<()> {
+    let args = &benchmark.args;
+    let (settings, notes) = Settings::resolve(benchmark)?;
+    let raw = settings.output.open_raw()?;
+    let sink = Sink::create(settings.output.report_file.as_deref())?;
+    benchmark.announce(&notes);
     let runner = Runner {
         args,
         settings: &settings,
     };
     let mut result = runner.measure(drivers).await?;
-    if args.json {
-        let line = report::Json::new(args, name, &settings, &result);
-        nezha_support::outln!("{}", serde_json::to_string(&line)?);
+    let report = if args.json {
+        serde_json::to_string(&report::Json::new(benchmark, &settings, &result))?
     } else {
-        nezha_support::outln!("{}", report::text(&settings, &result).trim_end());
+        report::text(&settings, &result)
+    };
+    sink.write_lines([report])?;
+    if let Some((format, sink)) = raw {
+        let timeline = std::mem::take(&mut result.samples.total.timeline);
+        sink.write_lines(timeline.into_raw_lines(format, result.began_unix_us))?;
     }
-    for line in result.samples.total.errors.lines() {
-        nezha_support::errln!("{line}");
-    }
-    verdict(&settings, &mut result)
+    verdict(&settings, &mut result)?;
+    check_failures(args, result.failures())
 }
 
-/// Whether the run was a success.
-fn verdict(settings: &Settings, result: &mut RunResult) -> anyhow::Result<()> {
+/// Fails if operations have failed, unless the arguments allow that.
+pub(crate) fn check_failures(args: &YcsbArgs, failures: u64) -> anyhow::Result<()> {
+    ensure!(
+        failures == 0 || args.allow_failures,
+        "{failures} of the operations failed; add --allow-failures to accept this"
+    );
+    Ok(())
+}
+
+/// Prints the errors of a phase. Fails if its result is unusable, even with `--allow-failures`.
+pub(crate) fn verdict(settings: &Settings, result: &mut RunResult) -> anyhow::Result<()> {
     let total = &result.samples.total;
+    for line in total.errors.lines() {
+        nezha_support::errln!("{line}");
+    }
     ensure!(
         total.wrong_reads == 0,
         "{} reads found no value or a wrong one",
@@ -78,6 +94,10 @@ fn verdict(settings: &Settings, result: &mut RunResult) -> anyhow::Result<()> {
             settings.workload.span.count
         );
     }
+    let ended_early = settings.max_execution.is_some_and(|max| result.elapsed < max);
+    if settings.phase == Phase::Run && ended_early && settings.workload.operation_count > 0 {
+        nezha_support::errln!("note: operationcount ended the run before maxexecutiontime; 0 means no limit");
+    }
     if total.ops == 0 {
         ensure!(
             total.failed_ops > 0,
@@ -92,13 +112,14 @@ fn verdict(settings: &Settings, result: &mut RunResult) -> anyhow::Result<()> {
 
 /// A run with any driver.
 #[derive(Debug, Clone, Copy)]
-struct Runner<'r> {
-    args: &'r YcsbArgs,
-    settings: &'r Settings,
+pub(crate) struct Runner<'r> {
+    pub(crate) args: &'r YcsbArgs,
+    pub(crate) settings: &'r Settings,
 }
 
 impl Runner<'_> {
-    async fn measure<D: Driver>(self, drivers: Vec<D>) -> anyhow::Result<RunResult> {
+    /// Runs the warm-up and the measurement.
+    pub(crate) async fn measure<D: Driver>(self, drivers: Vec<D>) -> anyhow::Result<RunResult> {
         let settings = self.settings;
         let workload = &settings.workload;
         let span = workload.span;
@@ -115,9 +136,9 @@ impl Runner<'_> {
             })
             .collect();
 
-        let mut warmup_bytes_put = 0;
+        let (mut warmup_bytes_put, mut warmup_failed) = (0, 0);
         if !settings.warmup.is_zero() {
-            let recorder = Arc::new(Recorder::new(clients.len()));
+            let recorder = Arc::new(Recorder::new(clients.len(), Timeline::default()));
             let start = Instant::now();
             let arrivals = arrivals(start, settings)?;
             let end = Some(start + settings.warmup);
@@ -134,6 +155,10 @@ impl Runner<'_> {
                 warmup.errors.lines().join("; ")
             );
             warmup_bytes_put = warmup.bytes_put;
+            warmup_failed = warmup.failed_ops;
+            for line in warmup.errors.lines() {
+                nezha_support::errln!("warm-up: {line}");
+            }
         }
 
         let before = self.sample_processes()?;
@@ -143,10 +168,11 @@ impl Runner<'_> {
             Phase::Load => None,
             Phase::Run => Some(workload.operation_count).filter(|count| *count > 0),
         };
-        let recorder = Arc::new(Recorder::new(clients.len()));
-        let sampler = Sampler::start(recorder.clone(), self.status_line());
         let began_unix_us = unix_us();
         let start = Instant::now();
+        let timeline = Timeline::new(start, settings.output.resolution);
+        let recorder = Arc::new(Recorder::new(clients.len(), timeline));
+        let sampler = Sampler::start(recorder.clone(), self.status_line());
         let end = settings.max_execution.map(|max| start + max);
         let arrivals = arrivals(start, settings)?;
         let stage = Arc::new(Stage::new(recorder.clone(), arrivals, operations, end));
@@ -173,6 +199,8 @@ impl Runner<'_> {
                 Phase::Run => 0,
             },
             warmup_bytes_put,
+            warmup_failed,
+            records: shared.inserts.acknowledged(),
             client_cpu_seconds,
             processes,
         })
@@ -181,7 +209,12 @@ impl Runner<'_> {
     /// The state that the clients share. It is prepared on a blocking thread.
     async fn prepare(self) -> anyhow::Result<Shared> {
         let workload = self.settings.workload.clone();
-        let (phase, interval) = (self.settings.phase, self.settings.interval);
+        let Settings {
+            phase,
+            interval,
+            seed,
+            ..
+        } = *self.settings;
         let op_timeout = Duration::from_secs_f64(self.args.op_timeout);
         let prepared = tokio::task::spawn_blocking(move || {
             let records = Records::new(workload.layout.clone());
@@ -200,6 +233,7 @@ impl Runner<'_> {
             };
             Shared {
                 phase,
+                seed,
                 inserts: Inserts::new(first),
                 workload,
                 records,
@@ -213,10 +247,16 @@ impl Runner<'_> {
 
     fn status_line(self) -> Option<StatusLine> {
         let settings = self.settings;
-        let shown = settings.status || std::io::stderr().is_terminal();
+        let is_brief = self.args.command == Some(YcsbCommand::All) && !settings.status;
+        let shown = settings.status || is_brief || std::io::stderr().is_terminal();
         shown.then(|| StatusLine {
             label: settings.label.clone(),
-            interval: settings.status_interval,
+            is_brief,
+            interval: if is_brief {
+                BRIEF_STATUS_INTERVAL
+            } else {
+                settings.status_interval
+            },
             operations: match settings.phase {
                 Phase::Load => Some(settings.workload.span.count),
                 Phase::Run => Some(settings.workload.operation_count).filter(|count| *count > 0),

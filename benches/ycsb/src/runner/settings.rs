@@ -1,11 +1,13 @@
 //! Settings of a run, from the command line and from properties.
 
-use std::{path::Path, time::Duration};
+use std::time::Duration;
 
 use crate::{
-    args::YcsbArgs,
+    args::{YcsbArgs, YcsbCommand},
+    benchmark::Benchmark,
     errors::BenchError,
-    workload::properties::{Origin, Properties},
+    report::output::Output,
+    workload::properties::{Origin, Properties, read_file},
     workload::{BUILT_IN, Workload},
 };
 
@@ -44,6 +46,8 @@ pub(crate) enum Interval {
 pub(crate) struct Settings {
     pub(crate) phase: Phase,
     pub(crate) workload: Workload,
+    pub(crate) seed: u64,
+    pub(crate) output: Output,
     pub(crate) threads: u32,
     /// Operations to begin per second; `None` for as many as the threads can.
     pub(crate) target: Option<f64>,
@@ -60,21 +64,35 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// Resolves arguments and property files; also returns notes about properties without effect.
+    /// Resolves arguments and properties; also returns notes about properties without effect.
     ///
-    /// Errors: `Usage` for a file that cannot be read and for properties that cannot be run.
-    pub(crate) fn resolve(args: &YcsbArgs) -> Result<(Settings, Vec<String>), BenchError> {
-        let mut p = gather(args)?;
+    /// Errors: `Usage` for properties that cannot be run.
+    pub(crate) fn resolve(benchmark: &Benchmark) -> Result<(Settings, Vec<String>), BenchError> {
+        let args = &benchmark.args;
+        let mut p = benchmark.properties.clone();
+        let max_seconds = p.fraction("maxexecutiontime", 0.0..=1e8)?.unwrap_or(0.0);
+        let built_in = BUILT_IN
+            .iter()
+            .find(|(letter, ..)| args.workload.as_deref() == Some(*letter));
+        if let Some((_, file, text)) = built_in {
+            // The user does not see the count of a built-in workload, so it must not end a timed run.
+            if max_seconds > 0.0 {
+                p.set_default("operationcount", "0", Origin::Option("--workload"));
+            }
+            p.set_defaults(file, text)?;
+        }
         let mut notes = Vec::new();
         let workload = Workload::from(&mut p, &mut notes)?;
         let run = p.flag("dotransactions")?.unwrap_or(true);
-        let phase = match (args.load, args.run) {
-            (true, _) => Phase::Load,
-            (_, true) => Phase::Run,
-            _ if run => Phase::Run,
-            _ => Phase::Load,
+        let phase = match args.command {
+            Some(YcsbCommand::Load) => Phase::Load,
+            None if args.load || !(args.run || run) => Phase::Load,
+            _ => Phase::Run,
         };
-        let max_seconds = p.fraction("maxexecutiontime", 0.0..=1e8)?.unwrap_or(0.0);
+        // As in go-ycsb, this property does not apply to a load.
+        let warmup = p
+            .fraction("warmuptime", 0.0..=1e6)?
+            .filter(|_| phase == Phase::Run);
         if phase == Phase::Run && max_seconds == 0.0 && workload.operation_count == 0 {
             return Err(BenchError::Usage(format!(
                 "the run would not end: {}; set it or maxexecutiontime above 0",
@@ -83,13 +101,7 @@ impl Settings {
         }
         let target = p.whole("target", 0..=100_000_000)?.unwrap_or(0);
         let target = (target > 0).then_some(target as f64);
-        p.choice("measurementtype", &[("hdrhistogram", ()), ("histogram", ())])?;
-        let intervals = [
-            ("op", Interval::Operation),
-            ("intended", Interval::Intended),
-            ("both", Interval::Both),
-        ];
-        let interval = p.choice("measurement.interval", &intervals)?;
+        let interval = interval(&mut p)?;
         let default = if target.is_some() {
             Interval::Both
         } else {
@@ -99,11 +111,13 @@ impl Settings {
         let settings = Settings {
             phase,
             workload,
+            seed: benchmark.seed,
+            output: Output::from(&mut p, args.json)?,
             // In range, as checked above.
             threads: threads as u32,
             target,
             max_execution: (max_seconds > 0.0).then(|| Duration::from_secs_f64(max_seconds)),
-            warmup: Duration::from_secs_f64(args.warmup),
+            warmup: Duration::from_secs_f64(args.warmup.or(warmup).unwrap_or(0.0)),
             interval: interval.unwrap_or(default),
             percentiles: percentiles(&mut p)?,
             status: p.flag("status")?.unwrap_or(false),
@@ -114,47 +128,57 @@ impl Settings {
         notes.extend(
             p.unread()
                 .into_iter()
-                .map(|place| format!("property {place} is unknown and has no effect")),
+                .map(|place| format!("property {place} has no effect: it is unknown, or does not apply")),
         );
         Ok((settings, notes))
     }
 }
 
-/// Sets all properties: built-in workload, files in their order, options, `-p`.
-fn gather(args: &YcsbArgs) -> Result<Properties, BenchError> {
+/// Returns the properties that the user has set: files in their order, `-p`, and then options.
+pub(crate) fn gather(args: &YcsbArgs) -> Result<Properties, BenchError> {
     let mut properties = Properties::default();
-    if let Some(letter) = &args.workload {
-        let found = BUILT_IN.iter().find(|(known, ..)| known == letter);
-        let (_, file, text) = found.ok_or_else(|| {
-            BenchError::Usage(format!("no workload {letter:?} is built in; write one of a to f"))
-        })?;
-        properties.set_all(file, text)?;
-    }
     for path in &args.files {
-        properties.set_all(&path.display().to_string(), &read(path)?)?;
+        let text = read_file(path, "check -P, or select one of YCSB's files with --workload")?;
+        properties.set_all(&path.display().to_string(), &text)?;
     }
     for (name, value) in &args.properties {
         properties.set(name, value, Origin::Option("-p"));
     }
-    if let Some(threads) = args.threads {
-        properties.set("threadcount", &threads.to_string(), Origin::Option("--threads"));
-    }
-    if let Some(target) = args.target {
-        properties.set("target", &target.to_string(), Origin::Option("--target"));
-    }
-    if args.status {
-        properties.set("status", "true", Origin::Option("-s"));
+    let status = args.status || args.interval.is_some();
+    for (option, name, value) in [
+        ("--threads", "threadcount", args.threads.map(|n| n.to_string())),
+        ("--target", "target", args.target.map(|n| n.to_string())),
+        ("--table", "table", args.table.clone()),
+        (
+            "--interval",
+            "status.interval",
+            args.interval.map(|n| n.to_string()),
+        ),
+        ("-s", "status", status.then(|| "true".to_owned())),
+        ("-l", "label", args.label.clone()),
+        ("-db", "db", args.database.as_ref().or(args.db.as_ref()).cloned()),
+    ] {
+        if let Some(value) = value {
+            properties.set(name, &value, Origin::Option(option));
+        }
     }
     Ok(properties)
 }
 
-fn read(path: &Path) -> Result<String, BenchError> {
-    std::fs::read_to_string(path).map_err(|error| {
-        BenchError::Usage(format!(
-            "cannot read the properties of {}: {error}",
-            path.display()
-        ))
-    })
+/// Reads `measurement.interval`. A number has the meaning of go-ycsb: the seconds between status lines.
+fn interval(p: &mut Properties) -> Result<Option<Interval>, BenchError> {
+    const NAME: &str = "measurement.interval";
+    if let Some(seconds) = p.text(NAME).filter(|text| text.parse::<u64>().is_ok()) {
+        p.set_default("status", "true", Origin::Option(NAME));
+        p.set_default("status.interval", &seconds, Origin::Option(NAME));
+        return Ok(None);
+    }
+    let intervals = [
+        ("op", Interval::Operation),
+        ("intended", Interval::Intended),
+        ("both", Interval::Both),
+    ];
+    p.choice(NAME, &intervals)
 }
 
 fn percentiles(p: &mut Properties) -> Result<Vec<f64>, BenchError> {
@@ -176,19 +200,46 @@ fn percentiles(p: &mut Properties) -> Result<Vec<f64>, BenchError> {
 mod tests {
     use super::*;
 
-    #[derive(clap::Parser)]
-    struct Cli {
-        #[command(flatten)]
-        args: YcsbArgs,
-    }
-
-    fn resolve(line: &str) -> Result<(Settings, Vec<String>), BenchError> {
-        let words = std::iter::once("ycsb").chain(line.split_whitespace());
-        Settings::resolve(&<Cli as clap::Parser>::try_parse_from(words).unwrap().args)
+    fn resolve(line: &str) -> anyhow::Result<(Settings, Vec<String>)> {
+        Ok(Settings::resolve(&Benchmark::parse(line)?)?)
     }
 
     fn settings(line: &str) -> Settings {
         resolve(line).unwrap().0
+    }
+
+    #[test]
+    fn command_lines_of_ycsb_and_go_ycsb_work() {
+        for (line, phase) in [
+            ("load basic -threads 2 -target 9 -s -p table=t", Phase::Load),
+            ("-load -db x -threads 2 -target 9 -s -l x -p table=t", Phase::Load),
+            ("-t -threads 2 -target 9 -s -p table=t", Phase::Run),
+            (
+                "run etcd --threads 2 --target 9 --interval 5 --table t",
+                Phase::Run,
+            ),
+        ] {
+            let (found, notes) = resolve(&format!("{line} --workload a")).unwrap();
+            assert_eq!((found.phase, found.threads, found.target), (phase, 2, Some(9.0)));
+            assert!(
+                found.status && found.workload.layout.table == "t" && notes.is_empty(),
+                "{line}"
+            );
+        }
+        let go = "--workload a --prop workload=core -p warmuptime=4 -p measurement.interval=5";
+        let run = settings(go);
+        assert_eq!((run.warmup.as_secs(), run.status_interval.as_secs()), (4, 5));
+        assert!(settings(&format!("load {go}")).warmup.is_zero());
+    }
+
+    #[test]
+    fn a_duration_replaces_only_the_count_of_a_built_in_workload() {
+        let count = |line| settings(line).workload.operation_count;
+        assert_eq!(count("--workload a -p maxexecutiontime=30"), 0);
+        assert_eq!(
+            count("--workload a -p maxexecutiontime=30 -p operationcount=5"),
+            5
+        );
     }
 
     #[test]
@@ -207,7 +258,10 @@ mod tests {
         assert_eq!(all.workload.record_count, 20);
         assert_eq!(all.workload.operation_count, 1_000);
         assert_eq!(
-            (all.workload.layout.field_count, all.workload.layout.field_length),
+            (
+                all.workload.layout.field_count,
+                all.workload.layout.field_lengths.max()
+            ),
             (2, 9)
         );
         assert_eq!((all.threads, all.target), (8, Some(5.0)));
@@ -251,7 +305,7 @@ mod tests {
         assert_eq!(intended.interval, Interval::Intended);
         assert_eq!(intended.percentiles, [50.0, 99.9]);
         assert!(resolve("--workload a -p hdrhistogram.percentiles=50,x").is_err());
-        assert!(resolve("--workload a -p measurementtype=raw").is_err());
+        assert!(resolve("--workload a -p measurementtype=other").is_err());
     }
 
     #[test]
@@ -259,7 +313,7 @@ mod tests {
         let (_, notes) = resolve("--workload a -p zipfianconstant=0.5").unwrap();
         assert_eq!(
             notes,
-            ["property zipfianconstant (-p) is unknown and has no effect"]
+            ["property zipfianconstant (-p) has no effect: it is unknown, or does not apply"]
         );
     }
 }

@@ -1,6 +1,7 @@
 //! Goal: every workload follows its properties, and reports what it did. Method: run it against a map that
 //! can fail on demand, and compare the report with its rows.
 
+mod commands;
 mod fake;
 
 use std::sync::Arc;
@@ -12,28 +13,21 @@ use super::tests::fake::Fake;
 use super::*;
 use crate::report::measurements::{Return, Section, Series};
 use crate::report::throughput;
-use crate::workload::record::Layout;
+use crate::workload::{generators::Lengths, record::Layout};
 
-#[derive(clap::Parser)]
-struct Cli {
-    #[command(flatten)]
-    args: YcsbArgs,
-}
-
-/// Runs the line against the fake store; also returns the error that the command would print.
+/// Runs the line against the fake store; also returns the error of its verdict.
 async fn ycsb(fake: &Arc<Fake>, line: &str) -> anyhow::Result<(RunResult, Option<String>)> {
-    let words = std::iter::once("ycsb").chain(line.split_whitespace());
-    let args = <Cli as clap::Parser>::try_parse_from(words)?.args;
-    let (settings, _) = Settings::resolve(&args)?;
+    let benchmark = Benchmark::parse(&format!("{line} --seed 1"))?;
+    let (settings, _) = Settings::resolve(&benchmark)?;
     let runner = Runner {
-        args: &args,
+        args: &benchmark.args,
         settings: &settings,
     };
     let mut result = runner.measure(vec![fake.clone()]).await?;
     let failure = verdict(&settings, &mut result).err();
     // Both reports can be made of any result.
     assert!(report::text(&settings, &result).starts_with("[OVERALL], RunTime(ms), "));
-    serde_json::to_string(&report::Json::new(&args, "fake", &settings, &result))?;
+    serde_json::to_string(&report::Json::new(&benchmark, &settings, &result))?;
     Ok((result, failure.map(|error| format!("{error:#}"))))
 }
 
@@ -69,10 +63,11 @@ fn timed(result: &RunResult, section: Section, intended: bool) -> u64 {
 fn records() -> Records {
     Records::new(Layout {
         table: "usertable".to_owned(),
+        key_prefix: "user".to_owned(),
         ordered: false,
         zero_padding: 1,
         field_count: 10,
-        field_length: 100,
+        field_lengths: Lengths::Constant(100),
     })
 }
 
@@ -195,7 +190,7 @@ async fn missing_records_fail_the_run() {
         result.samples.total.returns[&(Section::Read, Return::NotFound)],
         500
     );
-    assert!(result.samples.total.errors.lines()[0].contains("run --load"));
+    assert!(result.samples.total.errors.lines()[0].contains("run `load`"));
     assert_eq!(
         (result.samples.total.ops, timed(&result, Section::Read, false)),
         (0, 0)
@@ -221,7 +216,7 @@ async fn wrong_values_fail_the_run() {
     let line = "--workload c -p recordcount=200 -p operationcount=50 -p fieldlength=99";
     let (result, failure) = ycsb(&fake, line).await.unwrap();
     assert!(failure.is_some());
-    assert!(result.samples.total.errors.lines()[0].contains("1000 bytes instead of 10 fields of 99"));
+    assert!(result.samples.total.errors.lines()[0].contains("1000 bytes instead of 990"));
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! YCSB's random choices: the record, the operation, and the length of a scan.
+//! YCSB's random choices: the record, the operation, and the length of a scan or a field.
 //!
 //! Records are chosen by number; `record.rs` maps numbers to keys. Each client has its own generators, so
 //! that a choice takes no lock.
@@ -8,7 +8,7 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-use rand::{Rng, RngExt};
+use rand::{Rng, RngExt, distr::weighted::WeightedIndex};
 
 use crate::values::hash_bytes;
 
@@ -238,21 +238,45 @@ impl Mix {
     }
 }
 
-/// Rows of each scan.
+/// A distribution of the rows of scans, or of the bytes of fields.
 #[derive(Debug, Clone)]
-pub(crate) enum ScanLength {
+pub(crate) enum Lengths {
+    /// Always this length.
+    Constant(u64),
     /// All lengths equally often.
     Uniform { min: u64, max: u64 },
     /// The shortest most often.
     Zipfian { min: u64, extra: Zipfian },
+    /// Each length in proportion to its weight.
+    Histogram {
+        lengths: Vec<u64>,
+        weights: WeightedIndex<u64>,
+    },
 }
 
-impl ScanLength {
+impl Lengths {
+    /// A zipfian distribution from `min` to `max`, inclusive.
+    pub(crate) fn zipfian(min: u64, max: u64) -> Lengths {
+        let extra = Zipfian::new(max - min + 1);
+        Lengths::Zipfian { min, extra }
+    }
+
+    /// Returns the upper bound of the lengths.
+    pub(crate) fn max(&self) -> u64 {
+        match self {
+            Lengths::Constant(max) | Lengths::Uniform { max, .. } => *max,
+            Lengths::Zipfian { min, extra } => min + extra.ranks - 1,
+            Lengths::Histogram { lengths, .. } => lengths.iter().copied().max().unwrap_or(0),
+        }
+    }
+
     /// Chooses a length.
     pub(crate) fn choose(&self, random: &mut impl Rng) -> u64 {
         match self {
-            ScanLength::Uniform { min, max } => random.random_range(*min..=*max),
-            ScanLength::Zipfian { min, extra } => min + extra.draw(random),
+            Lengths::Constant(length) => *length,
+            Lengths::Uniform { min, max } => random.random_range(*min..=*max),
+            Lengths::Zipfian { min, extra } => min + extra.draw(random),
+            Lengths::Histogram { lengths, weights } => lengths[random.sample(weights)],
         }
     }
 }

@@ -64,6 +64,12 @@ impl Inserts {
         self.existing.load(Ordering::Acquire)
     }
 
+    /// All records below this number are known to exist.
+    pub(crate) fn acknowledged(&self) -> u64 {
+        let first_unsure = self.state().unsure.iter().copied().min();
+        self.existing().min(first_unsure.unwrap_or(u64::MAX))
+    }
+
     /// Whether record `number` may be missing.
     pub(crate) fn may_be_missing(&self, number: u64) -> bool {
         self.state().unsure.contains(&number)
@@ -100,7 +106,7 @@ mod tests {
         let (first, second) = (inserts.begin(), inserts.begin());
         inserts.finish(first, false);
         inserts.finish(second, true);
-        assert_eq!(inserts.existing(), 2);
+        assert_eq!((inserts.existing(), inserts.acknowledged()), (2, 0));
         assert!(inserts.may_be_missing(first) && !inserts.may_be_missing(second));
     }
 

@@ -1,5 +1,6 @@
 //! The core workload and its properties, with YCSB's names and defaults.
 
+mod field_lengths;
 pub(crate) mod generators;
 pub(crate) mod inserts;
 pub(crate) mod properties;
@@ -10,7 +11,7 @@ use std::time::Duration;
 
 use crate::{
     errors::BenchError,
-    workload::generators::{Distribution, Mix, ScanLength, Span, Zipfian},
+    workload::generators::{Distribution, Lengths, Mix, Span},
     workload::properties::Properties,
     workload::record::Layout,
 };
@@ -52,7 +53,7 @@ pub(crate) struct Workload {
     pub(crate) operation_count: u64,
     pub(crate) mix: Mix,
     pub(crate) requests: Distribution,
-    pub(crate) scan_length: ScanLength,
+    pub(crate) scan_length: Lengths,
     /// Whether updates write all fields, or one.
     pub(crate) write_all_fields: bool,
     /// Whether the report includes the verification of reads, which is always on.
@@ -66,10 +67,18 @@ impl Workload {
     /// Errors: `Usage` for a value that is none, is not supported, or does not go with another one.
     pub(crate) fn from(p: &mut Properties, notes: &mut Vec<String>) -> Result<Workload, BenchError> {
         check_class(p)?;
+        if p.whole("batch.size", 0..=COUNT_MAX)?.is_some_and(|size| size > 1) {
+            p.refuse(
+                "batch.size",
+                "each operation has one record; raise --threads instead",
+            )?;
+        }
         let record_count = p.whole("recordcount", 0..=COUNT_MAX)?.unwrap_or(0);
         if record_count == 0 {
             let place = p.place("recordcount");
-            return usage(format!("{place}: set how many records the table has, at least 1"));
+            return usage(format!(
+                "{place}: set how many records the table has, at least 1, or use the command `all`"
+            ));
         }
         let layout = layout(p)?;
         let operation_count = p.whole("operationcount", 0..=COUNT_MAX)?.unwrap_or(0);
@@ -102,11 +111,12 @@ fn usage<T>(text: String) -> Result<T, BenchError> {
     Err(BenchError::Usage(text))
 }
 
-/// Refuses other workload classes than the core one, by its present or its older package.
+/// Refuses other workload classes than the core one, by its names in YCSB and go-ycsb.
 fn check_class(p: &mut Properties) -> Result<(), BenchError> {
     let core = [
         "site.ycsb.workloads.CoreWorkload",
         "com.yahoo.ycsb.workloads.CoreWorkload",
+        "core",
     ];
     p.choice("workload", &core.map(|class| (class, ())))?;
     Ok(())
@@ -117,9 +127,9 @@ fn layout(p: &mut Properties) -> Result<Layout, BenchError> {
     if table.is_empty() || table.len() > 1024 {
         return usage(format!("{}: expected 1 to 1024 bytes", p.place("table")));
     }
-    p.choice("fieldlengthdistribution", &[("constant", ())])?;
     let field_count = p.whole("fieldcount", 1..=1_000_000)?.unwrap_or(10);
-    let field_length = p.whole("fieldlength", 0..=RECORD_BYTES_MAX)?.unwrap_or(100);
+    let field_lengths = field_lengths::field_lengths(p)?;
+    let field_length = field_lengths.max();
     if field_count.saturating_mul(field_length) > RECORD_BYTES_MAX {
         return usage(format!(
             "records of {field_count} fields of {field_length} bytes are above the largest value, 64 MiB; \
@@ -130,11 +140,12 @@ fn layout(p: &mut Properties) -> Result<Layout, BenchError> {
     let zero_padding = p.whole("zeropadding", 0..=1024)?.unwrap_or(1);
     Ok(Layout {
         table,
+        key_prefix: p.text("keyprefix").unwrap_or_else(|| "user".to_owned()),
         ordered: ordered.unwrap_or(false),
-        // In range: all three are far below 2^32.
+        // In range: both are far below 2^32.
         zero_padding: zero_padding as usize,
         field_count: field_count as usize,
-        field_length: field_length as usize,
+        field_lengths,
     })
 }
 
@@ -205,7 +216,7 @@ fn requests(p: &mut Properties) -> Result<Distribution, BenchError> {
         .unwrap_or(Distribution::Uniform))
 }
 
-fn scan_length(p: &mut Properties) -> Result<ScanLength, BenchError> {
+fn scan_length(p: &mut Properties) -> Result<Lengths, BenchError> {
     let min = p.whole("minscanlength", 1..=1_000_000)?.unwrap_or(1);
     let max = p.whole("maxscanlength", 1..=1_000_000)?.unwrap_or(1_000);
     if min > max {
@@ -217,12 +228,9 @@ fn scan_length(p: &mut Properties) -> Result<ScanLength, BenchError> {
     }
     let zipfian = p.choice("scanlengthdistribution", &[("uniform", false), ("zipfian", true)])?;
     Ok(if zipfian.unwrap_or(false) {
-        ScanLength::Zipfian {
-            min,
-            extra: Zipfian::new(max - min + 1),
-        }
+        Lengths::zipfian(min, max)
     } else {
-        ScanLength::Uniform { min, max }
+        Lengths::Uniform { min, max }
     })
 }
 
@@ -266,15 +274,12 @@ mod tests {
                 added: 0
             }
         );
-        assert_eq!((w.layout.field_count, w.layout.field_length), (10, 100));
+        assert_eq!((w.layout.field_count, w.layout.field_lengths.max()), (10, 100));
         assert_eq!((w.layout.ordered, w.layout.zero_padding), (false, 1));
         assert_eq!(w.layout.table, "usertable");
         assert_eq!((w.mix.read, w.mix.update, w.mix.total()), (0.95, 0.05, 1.0));
         assert_eq!(w.requests, Distribution::Uniform);
-        assert!(matches!(
-            w.scan_length,
-            ScanLength::Uniform { min: 1, max: 1_000 }
-        ));
+        assert!(matches!(w.scan_length, Lengths::Uniform { min: 1, max: 1_000 }));
         assert!(!w.write_all_fields && !w.data_integrity);
         assert_eq!((w.retries.limit, w.retries.keep_going), (0, false));
         assert_eq!(w.retries.interval, Duration::from_secs(3));
@@ -312,7 +317,7 @@ mod tests {
             assert_eq!((w.record_count, w.operation_count), (1_000, 1_000), "{letter}");
             assert!(notes.is_empty() && properties.unread().is_empty(), "{letter}");
             if letter == "e" {
-                assert!(matches!(w.scan_length, ScanLength::Uniform { min: 1, max: 100 }));
+                assert!(matches!(w.scan_length, Lengths::Uniform { min: 1, max: 100 }));
             }
         }
     }
@@ -348,8 +353,8 @@ mod tests {
             ("recordcount=0", vec!["recordcount=0 (w:1)"]),
             ("recordcount=ten", vec!["recordcount=ten (w:1)", "whole number"]),
             (
-                "recordcount=1\nfieldlengthdistribution=zipfian",
-                vec!["fieldlengthdistribution=zipfian (w:2)", "write constant"],
+                "recordcount=1\nfieldlengthdistribution=normal",
+                vec!["fieldlengthdistribution=normal (w:2)", "write constant"],
             ),
             (
                 "recordcount=1\nrequestdistribution=normal",
@@ -374,6 +379,11 @@ mod tests {
             (
                 "recordcount=1\nfieldcount=1000\nfieldlength=1000000",
                 vec!["64 MiB"],
+            ),
+            ("recordcount=1\nbatch.size=2", vec!["w:2", "--threads"]),
+            (
+                "recordcount=1\nfieldlengthdistribution=uniform\nminfieldlength=101",
+                vec!["w:3", "is above"],
             ),
             ("recordcount=1\nexponential.percentile=100", vec!["w:2"]),
         ] {

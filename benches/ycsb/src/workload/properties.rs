@@ -5,6 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     ops::RangeInclusive,
+    path::Path,
 };
 
 use crate::errors::BenchError;
@@ -46,6 +47,32 @@ impl Properties {
         let value = value.to_owned();
         self.entries.insert(name.to_owned(), Entry { value, origin });
         self.unread.insert(name.to_owned());
+    }
+
+    /// Sets one property, unless it is set.
+    pub(crate) fn set_default(&mut self, name: &str, value: &str, origin: Origin) {
+        if !self.entries.contains_key(name) {
+            self.set(name, value, origin);
+        }
+    }
+
+    /// As [`Properties::set_all`], but keeps the properties that are set.
+    pub(crate) fn set_defaults(&mut self, file: &str, text: &str) -> Result<(), BenchError> {
+        let mut defaults = Properties::default();
+        defaults.set_all(file, text)?;
+        for (name, entry) in defaults.entries {
+            self.set_default(&name, &entry.value, entry.origin);
+        }
+        Ok(())
+    }
+
+    /// Fails with `Usage` and `advice` if the property is set.
+    pub(crate) fn refuse(&self, name: &str, advice: &str) -> Result<(), BenchError> {
+        if self.entries.contains_key(name) {
+            let place = self.place(name);
+            return Err(BenchError::Usage(format!("{place} is not supported: {advice}")));
+        }
+        Ok(())
     }
 
     /// Sets the properties of a file with the contents `text`; `file` is its name in errors.
@@ -163,6 +190,12 @@ impl Properties {
             Some(text) => parse(&text).map(Some).ok_or_else(|| self.place(name)),
         }
     }
+}
+
+/// Reads a text file. The error ends with `advice`.
+pub(crate) fn read_file(path: &Path, advice: &str) -> Result<String, BenchError> {
+    std::fs::read_to_string(path)
+        .map_err(|error| BenchError::Usage(format!("cannot read {}: {error}; {advice}", path.display())))
 }
 
 /// Parses `name=value` of the command line.

@@ -2,16 +2,16 @@
 //!
 //! The key of a record is `TABLE:userNUMBER`; with hashed order, NUMBER is the hash of the record's number.
 //!
-//! The value is its fields one after the other, without names or separators: all have `fieldlength` bytes. So
-//! a value has exactly `fieldcount * fieldlength` bytes. Key and number of a field decide which [`VARIANTS`]
-//! contents it can have, and each write takes another one of them. So a reader can verify that the bytes were
-//! written to that key, whichever client wrote which field last.
+//! The value is its fields one after the other, without names or separators. The key and the number of a
+//! field determine its length and its [`VARIANTS`] possible contents, and each write takes another one of
+//! them. So a reader can verify that the bytes were written to that key, by any client and with any seed.
 
 use bytes::{Bytes, BytesMut};
+use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
 
 use crate::{
     values::{Values, hash_bytes, mix},
-    workload::generators::fnv_hash,
+    workload::generators::{Lengths, fnv_hash},
 };
 
 /// Contents that a field of a record can have: one window of the pool of [`Values`], moved on by a byte for
@@ -19,16 +19,35 @@ use crate::{
 const VARIANTS: usize = 4;
 
 /// How records are named and laid out.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub(crate) struct Layout {
     pub(crate) table: String,
+    /// The text in front of the number in a key.
+    pub(crate) key_prefix: String,
     /// Keys in the order of the records' numbers, instead of hashed.
     pub(crate) ordered: bool,
     /// Digits of a key's number; shorter ones are filled with zeros.
     pub(crate) zero_padding: usize,
     pub(crate) field_count: usize,
     /// Bytes of each field.
-    pub(crate) field_length: usize,
+    pub(crate) field_lengths: Lengths,
+}
+
+impl Layout {
+    /// The inclusive lower bound of the keys.
+    pub(crate) fn start(&self) -> Bytes {
+        Bytes::from(format!("{}:{}0", self.table, self.key_prefix))
+    }
+
+    /// The exclusive upper bound of the keys: a colon sorts directly after the digits.
+    pub(crate) fn end(&self) -> Bytes {
+        Bytes::from(format!("{}:{}:", self.table, self.key_prefix))
+    }
+
+    /// The upper bound of the bytes of a value.
+    pub(crate) fn record_bytes_max(&self) -> u64 {
+        self.field_count as u64 * self.field_lengths.max()
+    }
 }
 
 /// Makes keys and values, and checks them.
@@ -41,7 +60,7 @@ pub(crate) struct Records {
 impl Records {
     /// Records of `layout`. Takes a few tens of milliseconds, and 32 MiB and a field of memory.
     pub(crate) fn new(layout: Layout) -> Records {
-        let values = Values::new(layout.field_length + VARIANTS);
+        let values = Values::new(layout.field_lengths.max() as usize + VARIANTS);
         Records { layout, values }
     }
 
@@ -67,32 +86,33 @@ impl Records {
     /// The key with the number `name` in it.
     pub(crate) fn key_of_name(&self, name: u64) -> Bytes {
         let width = self.layout.zero_padding;
-        Bytes::from(format!("{}:user{name:0>width$}", self.layout.table))
+        Bytes::from(format!(
+            "{}:{}{name:0>width$}",
+            self.layout.table, self.layout.key_prefix
+        ))
     }
 
     /// The number in `key`, which must be the key of a record.
     pub(crate) fn name_of_key(&self, key: &[u8]) -> u64 {
-        let digits = key.iter().skip(self.layout.table.len() + ":user".len());
+        let digits = key
+            .iter()
+            .skip(self.layout.table.len() + ":".len() + self.layout.key_prefix.len());
         digits.fold(0, |name: u64, digit| {
             name.wrapping_mul(10)
                 .wrapping_add(u64::from(digit.wrapping_sub(b'0')))
         })
     }
 
-    /// The first key after all keys of the table.
-    pub(crate) fn end(&self) -> Bytes {
-        Bytes::from(format!("{};", self.layout.table))
-    }
-
     /// A record with all fields new; `write` counts the writes of a client.
     pub(crate) fn new_record(&self, key: &[u8], write: u64) -> Bytes {
         let hash = hash_bytes(key);
+        let content = |field| self.field(hash, field, self.length(key, field), write);
         if self.layout.field_count == 1 {
-            return self.values.share(self.field(hash, 0, write));
+            return self.values.share(content(0));
         }
-        let mut record = BytesMut::with_capacity(self.layout.field_count * self.layout.field_length);
+        let mut record = BytesMut::with_capacity(self.offset(key, self.layout.field_count));
         for field in 0..self.layout.field_count {
-            record.extend_from_slice(self.field(hash, field, write));
+            record.extend_from_slice(content(field));
         }
         record.freeze()
     }
@@ -100,46 +120,53 @@ impl Records {
     /// The record `old`, which must have been checked, with field number `field` new.
     pub(crate) fn with_new_field(&self, key: &[u8], old: &[u8], field: usize, write: u64) -> Bytes {
         let mut record = BytesMut::from(old);
-        let length = self.layout.field_length;
-        record[field * length..][..length].copy_from_slice(self.field(hash_bytes(key), field, write));
+        let content = self.field(hash_bytes(key), field, self.length(key, field), write);
+        record[self.offset(key, field)..][..content.len()].copy_from_slice(content);
         record.freeze()
     }
 
     /// Checks that `value` is a record that was written to `key`; the error completes "the value of KEY ...".
-    pub(crate) fn check(&self, key: &[u8], value: &[u8]) -> Result<(), String> {
-        let Layout {
-            field_count,
-            field_length,
-            ..
-        } = self.layout;
-        if value.len() != field_count * field_length {
+    pub(crate) fn check(&self, key: &[u8], mut value: &[u8]) -> Result<(), String> {
+        let expected = self.offset(key, self.layout.field_count);
+        if value.len() != expected {
             return Err(format!(
-                "has {} bytes instead of {field_count} fields of {field_length}; fieldcount and \
-                 fieldlength must be those of the load",
+                "has {} bytes instead of {expected}; use the fieldcount and the field lengths of the load, \
+                 and another table for each size",
                 value.len()
             ));
         }
         let hash = hash_bytes(key);
-        // A record of empty fields has no chunks.
-        for (field, bytes) in value.chunks(field_length.max(1)).enumerate() {
-            let mut variants = self.variants(hash, field).windows(field_length);
-            if !variants.any(|variant| variant == bytes) {
+        for field in 0..self.layout.field_count {
+            let (bytes, rest) = value.split_at(self.length(key, field));
+            if !(0..VARIANTS as u64).any(|write| self.field(hash, field, bytes.len(), write) == bytes) {
                 return Err(format!("has a field {field} that was not written to it"));
             }
+            value = rest;
         }
         Ok(())
     }
 
-    /// The content of a field in write number `write`, for the hash of a key.
-    fn field(&self, hash: u64, field: usize, write: u64) -> &[u8] {
-        let variant = (write % VARIANTS as u64) as usize;
-        &self.variants(hash, field)[variant..variant + self.layout.field_length]
+    /// The bytes of a field. They do not depend on the table, so that runs of `all` have the same sizes.
+    fn length(&self, key: &[u8], field: usize) -> usize {
+        match &self.layout.field_lengths {
+            Lengths::Constant(length) => *length as usize,
+            lengths => {
+                let seed = mix(self.name_of_key(key)).wrapping_add(field as u64);
+                lengths.choose(&mut Xoshiro256PlusPlus::seed_from_u64(seed)) as usize
+            }
+        }
     }
 
-    /// All contents of a field, overlapping.
-    fn variants(&self, hash: u64, field: usize) -> &[u8] {
+    /// The bytes of all fields in front of `field`.
+    fn offset(&self, key: &[u8], field: usize) -> usize {
+        (0..field).map(|earlier| self.length(key, earlier)).sum()
+    }
+
+    /// The content of a field in write number `write`, for the hash of a key.
+    fn field(&self, hash: u64, field: usize, length: usize, write: u64) -> &[u8] {
+        let variant = (write % VARIANTS as u64) as usize;
         let seed = mix(hash).wrapping_add(field as u64);
-        self.values.window(seed, self.layout.field_length + VARIANTS - 1)
+        &self.values.window(seed, variant + length)[variant..]
     }
 }
 
@@ -152,10 +179,11 @@ mod tests {
     fn layout(field_count: usize, field_length: usize) -> Layout {
         Layout {
             table: "usertable".to_owned(),
+            key_prefix: "user".to_owned(),
             ordered: false,
             zero_padding: 1,
             field_count,
-            field_length,
+            field_lengths: Lengths::Constant(field_length as u64),
         }
     }
 
@@ -163,7 +191,7 @@ mod tests {
     fn keys_are_named_as_in_ycsb() {
         let hashed = Records::new(layout(1, 1));
         assert_eq!(hashed.key(0), "usertable:user6284781860667377211");
-        assert!(hashed.key(0) < hashed.end() && hashed.key(0).starts_with(b"usertable:user"));
+        assert!(hashed.key(0) < hashed.layout().end() && hashed.key(0).starts_with(b"usertable:user"));
         let ordered = Records::new(Layout {
             ordered: true,
             zero_padding: 8,
@@ -218,7 +246,7 @@ mod tests {
         let record = records.new_record(&key, 9);
         assert!(records.check(&other, &record).unwrap_err().contains("field 0"));
         let short = records.check(&key, &record[..255]).unwrap_err();
-        assert!(short.contains("255 bytes instead of 4 fields of 64"), "{short}");
+        assert!(short.contains("255 bytes instead of 256"), "{short}");
         assert!(records.check(&key, b"").is_err());
         for at in 0..256 {
             let mut flipped = record.to_vec();

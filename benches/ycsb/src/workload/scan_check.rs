@@ -125,15 +125,16 @@ pub(crate) fn check_rows(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workload::record::Layout;
+    use crate::workload::{generators::Lengths, record::Layout};
 
     fn records(ordered: bool, zero_padding: usize) -> Records {
         Records::new(Layout {
             table: "t".to_owned(),
+            key_prefix: "user".to_owned(),
             ordered,
             zero_padding,
             field_count: 2,
-            field_length: 20,
+            field_lengths: Lengths::Constant(20),
         })
     }
 

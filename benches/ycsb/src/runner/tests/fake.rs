@@ -74,6 +74,16 @@ impl Driver for Arc<Fake> {
         Ok(self.rows.lock().get(&key).cloned())
     }
 
+    async fn keys(&mut self, start: Bytes, end: Bytes, limit: u64) -> Result<Vec<Bytes>, OpError> {
+        let rows = self.scan(start, end, limit).await?;
+        Ok(rows.into_iter().map(|(key, _)| key).collect())
+    }
+
+    async fn delete_range(&mut self, start: Bytes, end: Bytes) -> Result<(), OpError> {
+        self.rows.lock().retain(|key, _| *key < start || *key >= end);
+        Ok(())
+    }
+
     async fn scan(&mut self, start: Bytes, end: Bytes, limit: u64) -> Result<Vec<ScannedRecord>, OpError> {
         self.receive().await;
         let rows = self.rows.lock();

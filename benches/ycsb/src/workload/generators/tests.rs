@@ -205,8 +205,8 @@ fn operations_have_their_shares() {
 #[test]
 fn scan_lengths_stay_within_their_bounds() {
     let mut random = random();
-    let uniform = ScanLength::Uniform { min: 3, max: 6 };
-    let zipfian = ScanLength::Zipfian {
+    let uniform = Lengths::Uniform { min: 3, max: 6 };
+    let zipfian = Lengths::Zipfian {
         min: 3,
         extra: Zipfian::new(4),
     };
