@@ -45,8 +45,8 @@ impl ServiceGenerator for Generator {
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from("schema");
     let files = [
-        "etcd/election.proto",
-        "etcd/lock.proto",
+        "nezha/etcd/election.proto",
+        "nezha/etcd/lock.proto",
         "nezha/v1/auth.proto",
         "nezha/v1/backup.proto",
         "nezha/v1/kv.proto",

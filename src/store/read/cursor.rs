@@ -11,7 +11,7 @@ use bytes::Bytes;
 use nezha_api::etcd::KeyValue;
 
 use super::super_version::SuperVersion;
-use super::value_reader::{ValueReader, ValueRow};
+use super::value_reader::ValueReader;
 use crate::error::StoreError;
 use crate::history::HistoryReader;
 use crate::index::{IndexEntry, IndexError, IndexView, ScanRange, ValueLocation};
@@ -111,14 +111,15 @@ impl Cursor {
         }
     }
 
-    /// Passes the next rows to `add` while they fit into `bytes_max` together, and at least one.
+    /// Passes the next rows to `add` while they fit into `bytes_max` together, and at least one. `add` also
+    /// receives the length of the stored value, even if the cursor reads no values.
     ///
     /// Errors: as [`ValueReader::pop`]; `Canceled`. Blocking.
     pub fn read_piece(
         &mut self,
         bytes_max: u64,
         is_canceled: &dyn Fn() -> bool,
-        mut add: impl FnMut(KeyValue),
+        mut add: impl FnMut(KeyValue, u64),
     ) -> Result<Rest, StoreError> {
         let mut bytes = 0;
         while let Some((key_len, value_len)) = self.peek(is_canceled)? {
@@ -128,13 +129,14 @@ impl Cursor {
                 return Ok(Rest::Rows { value_len });
             }
             let row = match &mut self.values {
-                Some(values) => values.pop()?.map(ValueRow::into_key_value),
+                Some(values) => values.pop()?.map(|row| (row.value(), row.key, row.entry)),
                 None => self
                     .keys
                     .pop_front()
-                    .map(|(key, entry)| entry.key_value(key, Bytes::new())),
+                    .map(|(key, entry)| (Bytes::new(), key, entry)),
             };
-            add(row.expect("the row was peeked"));
+            let (value, key, entry) = row.expect("the row was peeked");
+            add(entry.key_value(key, value), entry.value_len() as u64);
         }
         Ok(self.end)
     }
@@ -250,7 +252,7 @@ mod tests {
                 (Cursor::scan(scan, false), Vec::new(), Rest::Rows { value_len: 0 });
             while let Rest::Rows { .. } = rest {
                 rest = cursor
-                    .read_piece(1000, &|| false, |row| values.push(row.value))
+                    .read_piece(1000, &|| false, |row, _| values.push(row.value))
                     .unwrap();
             }
             let mut expected = keys.clone();

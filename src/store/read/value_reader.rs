@@ -17,7 +17,6 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nezha_api::etcd::KeyValue;
 use nezha_vlog::{SegmentBytes, SegmentId, verify_record};
 
 use super::super_version::{REMOTE_RECORDS_MAX, ReadRemote, SuperVersion};
@@ -76,12 +75,6 @@ impl ValueRow {
             (ValueLocation::At(at), Some(record)) => record.slice(record.len() - at.value_len as usize..),
             (ValueLocation::At(at), None) => unreachable!("the record at {at:?} was read"),
         }
-    }
-
-    /// Returns the message for clients.
-    pub fn into_key_value(self) -> KeyValue {
-        let value = self.value();
-        self.entry.key_value(self.key, value)
     }
 }
 

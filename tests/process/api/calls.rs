@@ -239,10 +239,10 @@ async fn whole_scans(conn: &Conn, set: &[(String, Vec<u8>)], request: ScanReques
         .await
         .unwrap();
     assert_eq!(keys(&bare), keys(&rows));
-    assert!(
-        bare.iter()
-            .all(|row| row.value.is_empty() && row.metadata.is_some())
-    );
+    for (bare, row) in bare.iter().zip(&rows) {
+        assert!(bare.value.is_empty());
+        assert_eq!(bare.metadata.unwrap().value_bytes, Some(row.value.len() as u64));
+    }
 }
 
 /// Scans page by page. The resume keys must return every row once, in order.

@@ -129,8 +129,27 @@ fn operations_of_a_pipeline() {
         let conn = &cluster.conns()[leader];
         too_long_messages_end_only_their_stream(conn).await;
         large_values_are_left_to_calls(conn).await;
+        metadata_has_the_size_of_the_value(conn).await;
         the_first_answer_has_the_header(conn, &cluster.nodes[leader].client).await;
     });
+}
+
+async fn metadata_has_the_size_of_the_value(conn: &Conn) {
+    let mut pipe = Pipe::open(conn).await;
+    // An empty value, one in the index, and one in the log.
+    for size in [0, 3, 5000] {
+        pipe.ask(put("sized", vec![1; size], None)).await;
+        let request = GetRequest {
+            key: "sized".into(),
+            keys_only: true,
+            ..GetRequest::default()
+        };
+        let pipeline_response::Result::Get(got) = pipe.ask(Operation::Get(request)).await else {
+            panic!("the get has failed");
+        };
+        assert!(got.value.is_empty());
+        assert_eq!(got.metadata.unwrap().value_bytes, Some(size as u64));
+    }
 }
 
 async fn each_kind_does_what_its_call_does(pipe: &mut Pipe, node: usize) {

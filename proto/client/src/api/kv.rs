@@ -177,7 +177,7 @@ impl Client {
         self.get_request(key.into(), revision, consistency, false).await
     }
 
-    /// Reads revisions and version of one key, without its value.
+    /// Reads the revisions, the version and the size of the value of one key, without the value.
     pub async fn get_metadata(
         &self,
         key: impl Into<Bytes>,

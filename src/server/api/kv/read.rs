@@ -20,6 +20,7 @@ pub fn metadata(entry: &IndexEntry) -> KeyMetadata {
         mod_revision: entry.mod_revision,
         version: entry.version,
         lease: entry.lease,
+        value_bytes: Some(entry.value_len() as u64),
     }
 }
 

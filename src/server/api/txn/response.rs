@@ -181,7 +181,7 @@ impl TxnHandler {
     ) -> Result<Vec<KeyValue>, CallError> {
         let mut read = Vec::with_capacity(pairs.len());
         let mut cursor = Cursor::over(pairs, super_version.filter(|_| !keys_only).cloned());
-        let rest = cursor.read_piece(u64::MAX, &|| false, |pair| read.push(pair));
+        let rest = cursor.read_piece(u64::MAX, &|| false, |pair, _| read.push(pair));
         rest.map_err(|error| self.responder.store_error(&error))?;
         Ok(read)
     }

@@ -280,6 +280,8 @@ impl ResponseLayout {
 /// Encodes the next items of the field `kvs`. Blocking.
 fn encode_piece(pairs: &mut Cursor) -> Result<(Vec<Bytes>, Rest), StoreError> {
     let mut piece = ChunkEncoder::new(CHUNK_BYTES, CHUNK_BYTES);
-    let rest = pairs.read_piece(CHUNK_BYTES as u64, &|| false, |pair| piece.field(KVS_FIELD, pair))?;
+    let rest = pairs.read_piece(CHUNK_BYTES as u64, &|| false, |pair, _| {
+        piece.field(KVS_FIELD, pair)
+    })?;
     Ok((piece.finish(), rest))
 }

@@ -465,6 +465,7 @@ fn standard_services(services: &Services) -> tonic::service::Routes {
     let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(nezha_api::FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(nezha_api::errors::FILE_DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     // Never fails, because the files are complete.

@@ -491,7 +491,7 @@ def parse(proto):
     return messages, enums
 
 
-MESSAGES, ENUMS = parse((ROOT / "proto/schema/etcd/rpc.proto").read_text())
+MESSAGES, ENUMS = parse((ROOT / "proto/schema/nezha/etcd/rpc.proto").read_text())
 
 
 def settings(message, body):
