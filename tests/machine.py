@@ -79,6 +79,12 @@ SYSTEMD = Need(
     tests/e2e/deploy/machines.sh probe""",
 )
 ACTIONLINT = Need("conda, which installs actionlint", "target/actionlint/bin/actionlint -version")
+GRPCURL = Need("grpcurl, or conda, which installs it", "PATH=target/grpcurl/bin:$PATH grpcurl -version")
+GRPC_PYTHON = Need("grpcio-tools and grpcio-status from PyPI", "target/grpc-python/bin/python -c 'import grpc, grpc_status, grpc_tools'")
+GRPC_PLUGINS = Need(
+    "the packages protoc-gen-go, protoc-gen-go-grpc and protobuf-compiler-grpc-java-plugin",
+    "hash protoc protoc-gen-go protoc-gen-go-grpc grpc_java_plugin",
+)
 RUSTFMT = Need("rustfmt (rustup component add rustfmt)", "cargo fmt --version")
 CLIPPY = Need("clippy (rustup component add clippy)", "cargo clippy --version")
 GIT = Need("git, and a clone instead of an archive", "git ls-files --error-unmatch Makefile")
@@ -86,6 +92,7 @@ RELEASE = Need("a clone with the commit of the last release", 'eval "$(grep ^COM
 OPENSSL = Need("the package openssl", "openssl version")
 PLOTS = Need("the packages python3-jinja2 and python3-matplotlib", "deploy/setup/python.sh -c 'import jinja2, matplotlib'")
 PROMETHEUS = Need("the packages prometheus and curl", "prometheus --version; promtool --version; curl --version")
+NGINX = Need("the package nginx", "nginx -v")
 CHROMIUM = Need("the package chromium", "chromium --version")
 ETCD = Need("etcd 3.5 from a mirror that has Debian 13", "deploy/setup/python.sh -c 'from e2e.support import find_etcd; find_etcd()'")
 ETCDCTL = Need("the package etcd-client", "command -v etcdctl || etcdctl")

@@ -9,7 +9,10 @@
 set -euo pipefail
 
 GROUP="build|clang|protoc|python|package|test|postgresql|kubernetes|seaweedfs|prometheus|go|chromium|actionlint|bench|h2load"
+GROUP+="|grpcurl|grpc_python|grpc_plugins|nginx"
 PYTHON_PACKAGES=(pytest==8.4.2 etcd3gw==2.8.0)
+GRPC_PACKAGES=(grpcio-tools==1.81.2 grpcio-status==1.86.1)
+GRPCURL_VERSION=1.9.3
 PATRONI_VERSION=4.1.5
 KUBERNETES_VERSION=1.34.3
 SEAWEEDFS_VERSION=4.18
@@ -255,6 +258,11 @@ install_prometheus() {
     install_packages "to test the alert rules" prometheus unpack
 }
 
+install_nginx() {
+    need nginx has nginx
+    install_packages "to test clients behind a balancer" nginx unpack
+}
+
 install_go() {
     need golang-go has go
     need golang-etcd-server-dev exists /usr/share/gocode/src/go.etcd.io/etcd/tests/e2e
@@ -264,6 +272,28 @@ install_go() {
 install_chromium() {
     need chromium has chromium
     install_packages "to open the status page"
+}
+
+install_grpcurl() { install_conda grpcurl "$GRPCURL_VERSION"; }
+
+# For proto/reference.py and docs/using/grpc.md. These packages are compiled for one version of Python, so they have
+# a virtual environment.
+install_grpc_python() {
+    local folder=$target/grpc-python
+    if [ "$(cat "$folder/installed" 2>/dev/null)" = "${GRPC_PACKAGES[*]}" ]; then return 0; fi
+    need python3-pip python3 -m pip --version
+    install_packages "for gRPC in Python" python
+    echo "installing: ${GRPC_PACKAGES[*]}"
+    python3 -m venv --clear --without-pip "$folder"
+    python3 -m pip --python "$folder/bin/python" install --quiet --disable-pip-version-check pip "${GRPC_PACKAGES[@]}"
+    echo "${GRPC_PACKAGES[*]}" >"$folder/installed"
+}
+
+install_grpc_plugins() {
+    need protoc-gen-go has protoc-gen-go
+    need protoc-gen-go-grpc has protoc-gen-go-grpc
+    need protobuf-compiler-grpc-java-plugin has grpc_java_plugin
+    install_packages "to generate stubs for Go and Java"
 }
 
 install_actionlint() { install_conda actionlint "$ACTIONLINT_VERSION"; }
