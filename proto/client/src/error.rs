@@ -54,6 +54,8 @@ pub enum ClientError {
         endpoint: String,
         /// Why the scan failed.
         cause: String,
+        /// Whether the history no longer has the revision. Otherwise a new scan may continue at it.
+        is_compacted: bool,
         /// Progress of the scan.
         at: Box<ScanPosition>,
     },
@@ -131,7 +133,7 @@ pub struct ScanPosition {
     pub rows: u64,
     /// Returned key and value bytes.
     pub bytes: u64,
-    /// Revision of the state that is read.
+    /// Revision of the state that is read: pass it as `revision` to continue in this state.
     pub revision: u64,
     /// Last returned key: pass it as `resume_key` to continue.
     pub resume_key: Bytes,
@@ -152,7 +154,7 @@ pub struct EndpointFailure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FailureKind {
-    /// Connecting failed.
+    /// Connecting failed, or the member that relays the call has received no response.
     Unreachable,
     /// No response before the timeout.
     TimedOut,
@@ -162,6 +164,8 @@ pub enum FailureKind {
     NotServing,
     /// The connection or the call failed.
     Broken,
+    /// The address leads to another member or cluster.
+    WrongMember,
 }
 
 struct Causes<'a>(&'a [EndpointFailure]);

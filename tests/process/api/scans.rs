@@ -9,8 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use nezha_api::errors::ApiError;
 use nezha_api::v1::{Row, ScanRequest};
+use nezha_client::{Client, ClientOptions};
 use nezha_jepsen::cluster::trace::Tracer;
-use nezha_jepsen::cluster::{Cluster, Conn, block_on};
+use nezha_jepsen::cluster::{Cluster, Conn, SERVING_PATIENCE, block_on};
 use tonic::Code;
 
 use crate::harness::collection::collect;
@@ -127,4 +128,35 @@ fn a_scan_without_a_reader_expires_and_is_resumed() {
         assert_rows(&rows, seed, ROWS, VALUE_BYTES);
     });
     cluster.kill_and_check();
+}
+
+/// Regression: the client continued at the newest revision, and so failed after any write.
+#[test]
+fn the_client_continues_a_scan_at_its_revision_after_the_loss_of_its_member() {
+    const ROWS: usize = 24;
+    const VALUE_BYTES: usize = 512 << 10;
+    const SEED: u64 = 43;
+    let mut cluster = Cluster::new(3).plaintext().start_and_serve();
+    block_on(async {
+        fill(&cluster.nodes[0].conn(), SEED, ROWS, VALUE_BYTES).await;
+        let endpoints = cluster.nodes.iter().map(|node| &node.client);
+        let options = ClientOptions {
+            timeout: SERVING_PATIENCE,
+            ..ClientOptions::default()
+        };
+        let mut scan = Client::connect(endpoints, options).unwrap().scan(request(false));
+        let mut rows = Vec::from_iter(scan.next().await.unwrap());
+        fill(&cluster.nodes[0].conn(), SEED, ROWS + 1, 100).await;
+        for node in &mut cluster.nodes {
+            let header = node.conn().get("absent").await.unwrap().header.unwrap();
+            if header.node_id == scan.header().unwrap().node_id {
+                node.kill();
+                break;
+            }
+        }
+        while let Some(row) = scan.next().await.unwrap() {
+            rows.push(row);
+        }
+        assert_rows(&rows, SEED, ROWS, VALUE_BYTES);
+    });
 }

@@ -221,11 +221,16 @@ impl Printer {
                     self.write_cells(["KEY", "REVISION", "VERSION", "SIZE", "VALUE"])?;
                 }
                 let metadata = row.metadata.unwrap_or_default();
+                let size = if self.keys_only {
+                    metadata.value_bytes
+                } else {
+                    Some(row.value.len() as u64)
+                };
                 self.write_cells([
                     &self.encoding.encode(&row.key),
                     &metadata.mod_revision.to_string(),
                     &metadata.version.to_string(),
-                    &format_bytes(row.value.len() as u64),
+                    &size.map_or("-".into(), format_bytes),
                     &format_value(&row.value),
                 ])
             }
@@ -237,9 +242,9 @@ impl Printer {
 
     /// Writes a row of the table. The widths are fixed, because rows are printed before all are known.
     fn write_cells(&mut self, [key, revision, version, size, value]: [&str; 5]) -> io::Result<()> {
-        let mut line = format!("{key:<0$} {revision:>12} {version:>8}", self.key_width);
+        let mut line = format!("{key:<0$} {revision:>12} {version:>8} {size:>9}", self.key_width);
         if !self.keys_only {
-            line += &format!(" {size:>9}  {value}");
+            line += &format!("  {value}");
         }
         writeln!(self.out, "{}", wrap(line.trim_end()))
     }

@@ -20,9 +20,24 @@ use crate::{Client, ClientError, EndpointFailure, FailureKind, ScanPosition};
 ///
 /// Flow control blocks the server while the caller does not read rows.
 ///
-/// If the connection fails, the scan continues on another one, provided that no row was returned yet or the
-/// revision is still the same. Otherwise it fails with [`ClientError::ScanInterrupted`] and the key to
-/// continue from.
+/// If its member fails, or its stream reaches kvd's `--scan-lifetime`, the scan continues after the last
+/// row and at the same revision. The history must still have this revision; by default, it keeps one hour.
+/// Each new stream needs the permission to read the remaining range, and has the usual timeout.
+///
+/// # Examples
+///
+/// ```no_run
+/// # async fn example(client: nezha_client::Client) -> Result<(), nezha_client::ClientError> {
+/// let mut scan = client.scan(nezha_api::v1::ScanRequest {
+///     prefix: "user/".into(),
+///     ..Default::default()
+/// });
+/// while let Some(row) = scan.next().await? {
+///     println!("{:?} has {} bytes", row.key, row.value.len());
+/// }
+/// # Ok(())
+/// # }
+/// ```
 pub struct Scan {
     client: Client,
     request: ScanRequest,
@@ -36,6 +51,8 @@ pub struct Scan {
     failed: bool,
     /// Consecutive failures without a new chunk.
     failures: u32,
+    /// When a member first lacked the revision of the scan since the last chunk.
+    lagging_since: Option<Instant>,
 }
 
 struct ScanStream {
@@ -44,14 +61,14 @@ struct ScanStream {
     responses: Streaming<ScanResponse>,
 }
 
-/// Consecutive failures after which a scan gives up.
+/// Consecutive failures after which a scan gives up. For a lagging member, it also waits for the timeout.
 const FAILURES_MAX: u32 = 5;
 
 impl Client {
     /// Returns all keys with this prefix and their values, in key order and from one revision. Use
     /// [`Client::scan`] if they may not fit into memory.
     ///
-    /// An interrupted scan starts again. After five attempts, the call fails with
+    /// A [`Scan`] that cannot continue starts again. After five attempts, the call fails with
     /// [`ClientError::Unavailable`].
     pub async fn scan_prefix(&self, prefix: impl Into<Bytes>) -> Result<Vec<Row>, ClientError> {
         let request = ScanRequest {
@@ -87,6 +104,7 @@ impl Client {
             more: None,
             failed: false,
             failures: 0,
+            lagging_since: None,
         }
     }
 }
@@ -94,7 +112,14 @@ impl Client {
 impl Scan {
     /// Returns the next row, `None` after the last.
     ///
-    /// Errors: an error ends the scan; later calls return `None`.
+    /// # Errors
+    ///
+    /// An error ends the scan; later calls return `None`. [`Scan::position`] shows where it has ended.
+    ///
+    /// - [`ClientError::ScanInterrupted`]: its revision was compacted, or its streams keep failing.
+    /// - [`ClientError::Unavailable`]: no member has served it within the timeout.
+    /// - [`ClientError::Refused`]: for example, the user lacks the permission, or the history lacks the
+    ///   revision that the request names.
     pub async fn next(&mut self) -> Result<Option<Row>, ClientError> {
         if self.failed {
             return Ok(None);
@@ -182,7 +207,8 @@ impl Scan {
         };
         self.stream = None;
         self.failures += 1;
-        if self.failures >= FAILURES_MAX {
+        let may_catch_up = self.lagging_since.is_some_and(|since| since.elapsed() < timeout);
+        if self.failures >= FAILURES_MAX && !may_catch_up {
             return Err(self.interrupted(&endpoint, FailureKind::Broken, cause));
         }
         let options = &self.client.inner.options;
@@ -201,10 +227,11 @@ impl Scan {
             || reached(self.request.limit_bytes, self.position.bytes)
     }
 
-    /// Sends the request, to continue after the last returned key.
+    /// Sends the request, to continue after the last returned key and at its revision.
     async fn open(&self) -> Result<ScanStream, ClientError> {
         let mut request = self.request.clone();
         if self.position.rows > 0 {
+            request.revision = self.position.revision;
             request.resume_key = self.position.resume_key.clone();
             if request.limit_rows > 0 {
                 request.limit_rows -= self.position.rows;
@@ -253,6 +280,7 @@ impl Scan {
         self.position.revision = header.revision;
         self.header.get_or_insert(header);
         self.failures = 0;
+        self.lagging_since = None;
         if chunk.done {
             self.more = Some(chunk.more);
             self.stream = None;
@@ -261,16 +289,32 @@ impl Scan {
         Ok(())
     }
 
-    /// Returns the cause if the scan may continue on another connection.
-    fn stream_error(&self, endpoint: &Endpoint, status: &Status) -> Result<String, ClientError> {
+    /// Returns the cause if the scan may continue on another stream.
+    fn stream_error(&mut self, endpoint: &Endpoint, status: &Status) -> Result<String, ClientError> {
         let error = ApiError::from_status(status);
         if is_transport_error(status) {
             self.client.inner.pool.failed(endpoint);
             return Ok(describe_status(status));
         }
         let kind = read_kind(self.request.consistency());
+        let is_resumed = self.position.rows > 0;
         match error.reason {
-            Some(Reason::ScanExpired) => Err(self.interrupted(endpoint, FailureKind::Broken, error.message)),
+            Some(Reason::ScanExpired) => Ok(error.message),
+            // A stale read has reached a member that lags behind the previous one.
+            Some(Reason::RevisionInFuture) if is_resumed => {
+                self.lagging_since.get_or_insert_with(Instant::now);
+                Ok(error.message)
+            }
+            Some(Reason::RevisionCompacted) if is_resumed && self.request.revision == 0 => {
+                Err(ClientError::ScanInterrupted {
+                    endpoint: endpoint.address().to_owned(),
+                    cause: "its stream has ended, and the history no longer has its revision (see kvd's \
+                            --scan-lifetime, --auto-compaction-retention and --history-bytes-max)"
+                        .to_owned(),
+                    is_compacted: true,
+                    at: Box::new(self.position.clone()),
+                })
+            }
             Some(reason) if reason.is_transient() || is_redirected_read(kind, &error) => {
                 if let Some(leader) = &error.leader {
                     self.client.inner.pool.set_leader(
@@ -306,6 +350,7 @@ impl Scan {
         ClientError::ScanInterrupted {
             endpoint: endpoint.address().to_owned(),
             cause,
+            is_compacted: false,
             at: Box::new(self.position.clone()),
         }
     }

@@ -91,7 +91,7 @@ async fn continues_on_the_same_revision_without_repeating_rows() {
             return Ok(chunks(vec![chunk(5, &["a", "b"], false)]));
         }
         assert_eq!(request.resume_key, "b");
-        assert_eq!(request.limit_rows, 8);
+        assert_eq!((request.limit_rows, request.revision), (8, 5));
         Ok(chunks(vec![chunk(5, &["c"], true)]))
     });
     let server = Server::with_scan(scan).await;
@@ -138,19 +138,64 @@ async fn a_prefix_scan_starts_again_if_the_revision_has_changed() {
 }
 
 #[tokio::test]
-async fn expired_scan_has_the_resume_key() {
-    let scan = respond(|_, _| {
-        let expired = errors::scan_expired("n1", &"a".into());
-        Ok(chunks(vec![chunk(5, &["a"], false), Err(expired.into())]))
+async fn a_scan_outlasts_any_number_of_expired_streams() {
+    const KEYS: [&str; 8] = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    let scan = respond(|nth, _| {
+        let key = KEYS[nth as usize - 1];
+        let expired = errors::scan_expired("n1", &key.into());
+        Ok(chunks(vec![chunk(5, &[key], key == "h"), Err(expired.into())]))
     });
     let server = Server::with_scan(scan).await;
     let (keys, error) = collect(&client(&server), ScanRequest::default()).await;
-    assert_eq!(keys, ["a"]);
-    let Some(ClientError::ScanInterrupted { at, .. }) = error else {
+    assert!(keys == KEYS && error.is_none(), "{error:?}");
+}
+
+/// Starts a server whose first stream fails after one row, and whose next `count` streams fail for `reason`.
+async fn refusing_to_resume(reason: Reason, count: u32) -> Server {
+    let scan = respond(move |nth, _| {
+        let mut error = errors::plain(reason.code(), "refused");
+        error.reason = Some(reason);
+        Ok(chunks(vec![match nth {
+            1 => chunk(5, &["a"], false),
+            _ if nth - 1 <= count => Err(error.into()),
+            _ => chunk(5, &["b"], true),
+        }]))
+    });
+    Server::with_scan(scan).await
+}
+
+#[tokio::test]
+async fn a_scan_waits_for_a_lagging_member_until_the_timeout() {
+    let server = refusing_to_resume(Reason::RevisionInFuture, 6).await;
+    let (keys, error) = collect(&client(&server), ScanRequest::default()).await;
+    assert!(keys == ["a", "b"] && error.is_none(), "{error:?}");
+
+    let server = refusing_to_resume(Reason::RevisionInFuture, u32::MAX).await;
+    let options = ClientOptions {
+        timeout: Duration::from_millis(300),
+        ..ClientOptions::default()
+    };
+    let client = Client::connect([&server.endpoint], options).unwrap();
+    assert!(collect(&client, ScanRequest::default()).await.1.is_some());
+}
+
+#[tokio::test]
+async fn a_scan_ends_without_its_revision_or_its_permission() {
+    let server = refusing_to_resume(Reason::RevisionCompacted, 1).await;
+    let (_, error) = collect(&client(&server), ScanRequest::default()).await;
+    let Some(ClientError::ScanInterrupted {
+        at,
+        is_compacted: true,
+        ..
+    }) = error
+    else {
         panic!("{error:?}")
     };
     assert_eq!(at.resume_key, "a");
-    assert_eq!(server.scans(), 1);
+
+    let server = refusing_to_resume(Reason::PermissionDenied, 1).await;
+    let (_, error) = collect(&client(&server), ScanRequest::default()).await;
+    assert_eq!(error.unwrap().reason(), Some(Reason::PermissionDenied));
 }
 
 #[tokio::test]
