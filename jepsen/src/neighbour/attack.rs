@@ -25,6 +25,8 @@ pub enum Way {
     ZeroWindow,
     /// Stops reading the socket at the first response.
     UnreadSocket,
+    /// Reads all responses, but so slowly that other clients cannot wait for its memory.
+    SlowReader,
     /// Announces large messages, and sends only a part of each.
     StalledLarge,
     /// Announces small messages, and sends only a part of each.
@@ -41,7 +43,7 @@ pub enum Way {
 
 impl Way {
     /// All ways.
-    pub const ALL: [Way; 8] = [
+    pub const ALL: [Way; 9] = [
         Way::ZeroWindow,
         Way::UnreadSocket,
         Way::StalledLarge,
@@ -50,12 +52,14 @@ impl Way {
         Way::ManyCalls,
         Way::ManyMessages,
         Way::Cancels,
+        Way::SlowReader,
     ];
 
     fn name(self) -> &'static str {
         match self {
             Way::ZeroWindow => "zero-window",
             Way::UnreadSocket => "unread-socket",
+            Way::SlowReader => "slow-reader",
             Way::StalledLarge => "stalled-large",
             Way::StalledSmall => "stalled-small",
             Way::SingleBytes => "single-bytes",
@@ -108,6 +112,7 @@ impl Attack {
     pub fn each_way(request: &'static Request, path: &'static str, protocol: Protocol) -> Vec<Attack> {
         let applies = |way: &Way| match way {
             Way::ZeroWindow => protocol != Protocol::JsonHttp1,
+            Way::SlowReader => !request.load.is_empty(),
             Way::ManyMessages => request.is_stream(),
             _ => true,
         };
@@ -149,7 +154,9 @@ impl Attack {
         let data = match self.way {
             Way::StalledLarge => return Ok(self.unfinished_bodies(&LARGE_BYTES)),
             Way::StalledSmall => return Ok(self.unfinished_bodies(&[SMALL_BYTES])),
-            Way::ZeroWindow | Way::UnreadSocket | Way::ManyMessages if self.request.is_stream() => {
+            Way::ZeroWindow | Way::UnreadSocket | Way::SlowReader | Way::ManyMessages
+                if self.request.is_stream() =>
+            {
                 message.repeat(BATCH_BYTES.div_ceil(message.len())).into()
             }
             _ => message,

@@ -45,6 +45,8 @@ pub enum Window {
     Zero,
     /// Its window is open, but it stops reading the socket at the first response.
     Unread,
+    /// Each exchange widens the window of the connection by one frame.
+    Slow,
 }
 
 /// A call that neither side has ended.
@@ -96,7 +98,9 @@ impl Http2Connection {
             LARGE_WINDOW
         });
         put_frame(&mut output, SETTINGS, 0, 0, &settings);
-        put_number_frame(&mut output, WINDOW_UPDATE, 0, LARGE_WINDOW);
+        if receiving != Window::Slow {
+            put_number_frame(&mut output, WINDOW_UPDATE, 0, LARGE_WINDOW);
+        }
         Ok(Self {
             reader,
             writer,
@@ -185,6 +189,9 @@ impl Http2Connection {
     pub async fn exchange(&mut self, duration: Duration) -> io::Result<usize> {
         let mut end = std::pin::pin!(tokio::time::sleep(duration));
         let mut received = 0;
+        if self.receiving == Window::Slow {
+            put_number_frame(&mut self.output, WINDOW_UPDATE, 0, FRAME_BYTES_MAX as u32);
+        }
         loop {
             self.fill_output();
             self.input.reserve(BUFFER_BYTES);
@@ -265,7 +272,7 @@ impl Http2Connection {
                 self.calls.remove(&id);
             }
         }
-        if data_bytes > 0 {
+        if data_bytes > 0 && self.receiving != Window::Slow {
             put_number_frame(&mut self.output, WINDOW_UPDATE, 0, data_bytes);
         }
         Ok(())

@@ -111,7 +111,7 @@ impl Attacker {
             (_, Way::ManyMessages) => 50,
             (Protocol::JsonHttp1, Way::ManyCalls) => 2000,
             (Protocol::JsonHttp1, _) => 100,
-            (_, Way::SingleBytes) => 500,
+            (_, Way::SingleBytes | Way::SlowReader) => 500,
             _ => 10_000,
         }
     }
@@ -151,6 +151,7 @@ impl Attacker {
         let window = match way {
             Way::ZeroWindow => Window::Zero,
             Way::UnreadSocket => Window::Unread,
+            Way::SlowReader => Window::Slow,
             _ => Window::Open,
         };
         let mut connection = Http2Connection::open(&self.address, self.tls.as_ref(), window).await?;
@@ -228,6 +229,9 @@ impl Attacker {
                 let mut buffer = vec![0; 16 << 10];
                 while let bytes @ 1.. = stream.read(&mut buffer).await? {
                     self.activity.borrow_mut().received_bytes += bytes;
+                    if way == Way::SlowReader {
+                        sleep(TICK).await;
+                    }
                 }
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }

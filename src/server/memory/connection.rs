@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Semaphore, SetOnce};
 use tokio::time::Instant;
 
-use super::ledger::PURPOSES;
+use super::ledger::{PURPOSES, Purpose};
 use super::limits::ClientLimits;
 use crate::platform::Mutex;
 
@@ -36,8 +36,6 @@ impl ClientId {
 pub enum Count {
     /// Bytes of its permits.
     Memory,
-    /// The part of its memory that has arrived without admission.
-    Buffered,
     /// Calls since it has connected.
     Calls,
     /// Operations on its pipelines since it has connected.
@@ -87,6 +85,10 @@ pub struct Connection {
     pub expired_reads: Mutex<Vec<(u64, Instant)>>,
     /// Slots in the queues of the accountant.
     pub(super) queued: [Semaphore; PURPOSES],
+    /// For each purpose: when the client last read a response while a task waited for its earlier calls.
+    pub(super) progress_at: Mutex<[Option<Instant>; PURPOSES]>,
+    /// The parts of [`Count::Memory`].
+    by_purpose: [AtomicU64; PURPOSES],
     counts: [AtomicU64; Count::Watches as usize + 1],
 }
 
@@ -102,6 +104,8 @@ impl Connection {
             limits: ClientLimits::default(),
             expired_reads: Mutex::default(),
             queued: std::array::from_fn(|_| Semaphore::new(QUEUED_MAX)),
+            progress_at: Mutex::default(),
+            by_purpose: Default::default(),
             counts: Default::default(),
         }
     }
@@ -120,6 +124,17 @@ impl Connection {
     /// Returns the value of a counter.
     pub fn get(&self, count: Count) -> u64 {
         self.counts[count as usize].load(Ordering::Relaxed)
+    }
+
+    /// Returns the bytes of its permits for one purpose.
+    pub(super) fn held_for(&self, purpose: Purpose) -> u64 {
+        self.by_purpose[purpose as usize].load(Ordering::Relaxed)
+    }
+
+    /// Enters the new size of a permit.
+    pub(super) fn resize(&self, purpose: Purpose, old: u64, new: u64) {
+        self.add(Count::Memory, new.wrapping_sub(old));
+        self.by_purpose[purpose as usize].fetch_add(new.wrapping_sub(old), Ordering::Relaxed);
     }
 
     /// Increases a counter.

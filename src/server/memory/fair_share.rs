@@ -3,8 +3,12 @@
 //! The tasks that wait run a *round* twice a second. A round measures the progress of each connection: the
 //! bytes of messages since the previous round. Pings and other frames are no progress.
 //!
+//! A *reader* is a connection that releases its memory by reading responses. It is cut off only for an
+//! *urgent* task, whose call is about to fail. Other connections are cut off for any task that waits.
+//!
 //! Users share the memory in the same way as connections, so that more connections give a user no advantage.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +16,12 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::connection::{ClientId, Connection, Count};
+use super::ledger::Purpose;
 
 /// Minimum time between two rounds.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// No connection is cut off before memory has been short for this time.
-const SHORTAGE_MIN: Duration = Duration::from_secs(1);
+pub const SHORTAGE_MIN: Duration = Duration::from_secs(1);
 /// A shortage has ended if no round runs for this time.
 const SHORTAGE_GAP: Duration = Duration::from_secs(2);
 /// A connection with an unfinished message is stalled after this time without progress.
@@ -98,10 +103,10 @@ pub fn users_above_share(clients: &[Arc<Connection>], budget: u64) -> BTreeSet<u
 
 /// Returns the connections with the most buffers, so that the others have at most `bytes_max`.
 pub fn flooding(mut clients: Vec<Arc<Connection>>, bytes_max: u64) -> Vec<Arc<Connection>> {
-    clients.sort_by_cached_key(|client| client.get(Count::Buffered));
+    clients.sort_by_cached_key(|client| client.held_for(Purpose::Buffer));
     let mut bytes = 0;
     clients.retain(|client| {
-        bytes += client.get(Count::Buffered);
+        bytes += client.held_for(Purpose::Buffer);
         bytes > bytes_max
     });
     clients
@@ -118,6 +123,13 @@ pub struct Demand {
     pub client: ClientId,
 }
 
+impl Demand {
+    /// Stores this demand in `smallest`, unless that is smaller.
+    pub fn keep_if_smallest(self, smallest: &mut Option<Demand>) {
+        *smallest = Some(smallest.map_or(self, |other| other.min(self)));
+    }
+}
+
 /// The memory that is lacking.
 pub struct Shortage {
     /// Bytes that one connection may keep.
@@ -131,15 +143,101 @@ pub struct Shortage {
     pub budget: u64,
     /// The tasks that wait, and the smallest one that was served since the previous round.
     pub waiters: Vec<Demand>,
+    /// The urgent tasks, and the smallest one that has given up since the previous round.
+    pub urgent: Vec<Demand>,
     /// Whether a task has received memory since the previous round.
     pub is_moving: bool,
+    pub admission_timeout: Duration,
 }
 
+/// The memory that some tasks may take from other connections.
+#[derive(Clone, Copy)]
+struct Claim {
+    smallest: Demand,
+    /// Bytes that each connection may keep.
+    held_max: u64,
+    /// Bytes that must be released.
+    lacking: u64,
+}
+
+impl Shortage {
+    fn claim(&self, waiters: &[Demand]) -> Option<Claim> {
+        let smallest = *waiters.iter().min()?;
+        // A connection above its share may also wait, but only larger ones are cut off for it.
+        let held_max = self.share.max(smallest.held);
+        let entitled = waiters.iter().filter(|waiter| waiter.held <= held_max);
+        let wanted: u64 = entitled.map(|waiter| self.share.min(waiter.wanted)).sum();
+        Some(Claim {
+            smallest,
+            held_max,
+            lacking: self.excess + wanted + 1,
+        })
+    }
+}
+
+/// The state of a connection in one round.
+#[derive(Clone, Copy)]
 struct MessageProgress {
+    /// Bytes of both directions, and of responses.
     bytes: u64,
+    sent: u64,
     held: u64,
     /// When it last made progress, or had no unfinished message.
     at: Instant,
+    /// When it last read a part of a response in this shortage.
+    read_at: Option<Instant>,
+    /// When it last had a rate that transfers its memory within the admission timeout.
+    fast_at: Option<Instant>,
+}
+
+impl MessageProgress {
+    fn measure(client: &Connection, before: Option<Self>, now: Instant) -> Self {
+        let sent = client.get(Count::SentBytes);
+        let bytes = client.get(Count::ReceivedBytes) + sent;
+        // A connection that waits for memory is not stalled.
+        let owes = client.get(Count::Unfinished) > 0 && client.get(Count::Waiters) == 0;
+        let unchanged = before.filter(|before| owes && before.bytes == bytes);
+        Self {
+            bytes,
+            sent,
+            held: client.get(Count::Memory),
+            at: unchanged.map_or(now, |before| before.at),
+            read_at: before.and_then(|before| (sent > before.sent).then_some(now).or(before.read_at)),
+            fast_at: before.and_then(|before| before.fast_at),
+        }
+    }
+
+    fn is_reader(&self, client: &Connection, now: Instant) -> bool {
+        let in_flight = Purpose::IN_FLIGHT.map(|purpose| client.held_for(purpose));
+        // Without an unfinished message, the client waits for the member, for example for a slow disk.
+        let reads =
+            client.get(Count::Unfinished) == 0 || self.read_at.is_some_and(|at| now < at + STALLED_AFTER);
+        reads && in_flight.iter().sum::<u64>() > self.held / 2
+    }
+}
+
+/// A connection that may be cut off.
+struct Candidate {
+    client: Arc<Connection>,
+    is_reader: bool,
+    cause: Cause,
+    held: u64,
+    /// Time in which it transfers as many bytes as it holds.
+    transfer_time: Duration,
+    /// It is spared if the cutoffs of others release this many bytes.
+    lacking: u64,
+}
+
+/// Returns as few candidates as release enough memory: readers last, and otherwise the slowest first.
+fn select(mut candidates: Vec<Candidate>) -> Vec<(Arc<Connection>, Cause)> {
+    candidates.sort_by_key(|each| (each.is_reader, each.cause, Reverse(each.transfer_time)));
+    let mut released = 0;
+    let needed = candidates.into_iter().map_while(|candidate| {
+        let is_needed = released < candidate.lacking;
+        released += candidate.held;
+        is_needed.then_some((candidate.client, candidate.cause))
+    });
+    needed.collect()
 }
 
 /// The rounds of the current shortage.
@@ -147,6 +245,8 @@ struct MessageProgress {
 pub struct ShortageRounds {
     /// Times of the first and of the last round.
     times: Option<(Instant, Instant)>,
+    /// Time of the last round in which the queue moved.
+    moved_at: Option<Instant>,
     progress: BTreeMap<ClientId, MessageProgress>,
 }
 
@@ -155,27 +255,25 @@ impl ShortageRounds {
         self.times.is_none_or(|(_, last)| now >= last + ROUND_INTERVAL)
     }
 
-    /// Runs a round, and returns the connections to cut off: as few as free enough memory.
+    /// Runs a round, and returns the connections to cut off.
     pub fn run(
         &mut self,
         now: Instant,
         clients: Vec<Arc<Connection>>,
         shortage: &Shortage,
     ) -> Vec<(Arc<Connection>, Cause)> {
-        let mut before = std::mem::take(&mut self.progress);
-        let (first, last) = self
-            .times
-            .filter(|(_, last)| now < *last + SHORTAGE_GAP)
-            .unwrap_or_else(|| {
-                before.clear();
-                (now, now)
-            });
+        if self.times.is_some_and(|(_, last)| now >= last + SHORTAGE_GAP) {
+            *self = Self::default();
+        }
+        let mut previous = std::mem::take(&mut self.progress);
+        let (first, last) = self.times.unwrap_or((now, now));
         self.times = Some((first, now));
-        // A connection above its share may also wait, but only larger ones are cut off for it.
-        let smallest = shortage.waiters.iter().min();
-        let held_max = shortage
-            .share
-            .max(smallest.map_or(u64::MAX, |waiter| waiter.held));
+        self.moved_at = shortage.is_moving.then_some(now).or(self.moved_at);
+        let is_recent = |at: Option<Instant>| at.is_some_and(|at| now < at + shortage.admission_timeout);
+        let (any_claim, urgent_claim) = (
+            shortage.claim(&shortage.waiters),
+            shortage.claim(&shortage.urgent),
+        );
         // The large connections of other users are then spared.
         let has_user_above = clients.iter().any(|client| {
             shortage.users_above_share.contains(&client.user())
@@ -183,48 +281,54 @@ impl ShortageRounds {
         });
         let mut candidates = Vec::new();
         for client in clients {
-            let bytes = client.get(Count::ReceivedBytes) + client.get(Count::SentBytes);
-            let before = before.remove(&client.id).filter(|before| before.bytes <= bytes);
-            // A connection that waits for memory is not stalled.
-            let owes = client.get(Count::Unfinished) > 0 && client.get(Count::Waiters) == 0;
-            let unchanged = before.as_ref().filter(|before| owes && before.bytes == bytes);
-            let at = unchanged.map_or(now, |before| before.at);
-            let held = client.get(Count::Memory);
-            self.progress
-                .insert(client.id, MessageProgress { bytes, held, at });
+            let before = previous.remove(&client.id);
+            let progress = MessageProgress::measure(&client, before, now);
+            let progress = self.progress.entry(client.id).or_insert(progress);
             // The rate of a new connection is not known yet.
-            let Some(before) = before else { continue };
-            // No connection is cut off for its own calls.
-            let Some(waiter) = smallest.filter(|waiter| waiter.client != client.id) else {
+            let Some(before) = before.filter(|before| before.bytes <= progress.bytes) else {
                 continue;
             };
             // Memory that it has just received says nothing about its speed.
-            let held = held.min(before.held);
-            let rate = (bytes - before.bytes) as f64 / (now - last).as_secs_f64();
-            let seconds = held as f64 / (rate + RATE_MIN);
-            // While the queue moves, a connection that transfers all its memory within a second is only busy.
-            let is_busy = shortage.is_moving && seconds < 1.0;
-            let is_user_above = shortage.users_above_share.contains(&client.user());
-            if held > held_max && !is_busy && (is_user_above || !has_user_above) {
-                candidates.push((Cause::AboveShare, seconds, held, client));
-            } else if held > shortage.idle_bytes && !is_busy && is_user_above && !waiter.is_user_above_share {
-                candidates.push((Cause::AboveUserShare, seconds, held, client));
-            } else if now >= at + STALLED_AFTER && waiter.held <= shortage.budget / 2 {
-                candidates.push((Cause::Stalled, seconds, held, client));
+            let held = progress.held.min(before.held);
+            let rate = (progress.bytes - before.bytes) as f64 / (now - last).as_secs_f64();
+            let transfer_time = Duration::from_secs_f64(held as f64 / (rate + RATE_MIN));
+            if transfer_time < shortage.admission_timeout {
+                progress.fast_at = Some(now);
             }
+            let is_reader = progress.is_reader(&client, now);
+            let claim = if is_reader { urgent_claim } else { any_claim };
+            // No connection is cut off for its own calls.
+            let Some(claim) = claim.filter(|claim| claim.smallest.client != client.id) else {
+                continue;
+            };
+            let waiter = claim.smallest;
+            // While the queue moves, a connection that transfers all its memory within a second is only busy.
+            let is_busy = shortage.is_moving && transfer_time < SHORTAGE_MIN;
+            // The cutoff of such a reader would only replace a running call with a similar one.
+            let is_similar = is_reader && held <= 2 * waiter.wanted;
+            let is_spared = is_busy || is_similar && is_recent(self.moved_at) && is_recent(progress.fast_at);
+            let is_user_above = shortage.users_above_share.contains(&client.user());
+            let cause = if held > claim.held_max && !is_spared && (is_user_above || !has_user_above) {
+                Cause::AboveShare
+            } else if held > shortage.idle_bytes && !is_busy && is_user_above && !waiter.is_user_above_share {
+                Cause::AboveUserShare
+            } else if now >= progress.at + STALLED_AFTER && waiter.held <= shortage.budget / 2 {
+                Cause::Stalled
+            } else {
+                continue;
+            };
+            candidates.push(Candidate {
+                client,
+                is_reader,
+                cause,
+                held,
+                transfer_time,
+                lacking: claim.lacking,
+            });
         }
         if now < first + SHORTAGE_MIN {
             return Vec::new();
         }
-        candidates.sort_by(|a, b| a.0.cmp(&b.0).then(b.1.total_cmp(&a.1)));
-        let entitled = shortage.waiters.iter().filter(|waiter| waiter.held <= held_max);
-        let wanted: u64 = entitled.map(|waiter| shortage.share.min(waiter.wanted)).sum();
-        let mut lacking = shortage.excess + wanted + 1;
-        let needed = candidates.into_iter().map_while(|(cause, _, held, client)| {
-            let is_needed = lacking > 0;
-            lacking = lacking.saturating_sub(held);
-            is_needed.then_some((client, cause))
-        });
-        needed.collect()
+        select(candidates)
     }
 }

@@ -34,6 +34,11 @@ pub enum Purpose {
     Json,
 }
 
+impl Purpose {
+    /// The purposes whose memory is released when the client has read its responses.
+    pub const IN_FLIGHT: [Purpose; 3] = [Purpose::Request, Purpose::Keys, Purpose::Response];
+}
+
 /// Number of [`Purpose`]s.
 pub const PURPOSES: usize = Purpose::Json as usize + 1;
 
@@ -77,12 +82,12 @@ impl MemoryLedger {
     }
 
     /// Decides whether a connection may take more memory now.
-    pub fn admit(&self, purpose: Purpose, is_within_share: impl FnOnce() -> bool) -> Option<Grant> {
+    pub fn admit(&self, purpose: Purpose, may_use_reserve: impl FnOnce() -> bool) -> Option<Grant> {
         let reserve = self.budget / RESERVE_SHARE;
         let is_reserve = self.is_exhausted() && self.by_purpose[purpose as usize] >= reserve;
         // A response leaves the reserve when the connection takes it, but it stays in memory.
         let is_overdrawn = purpose == Purpose::Response && self.used / 2 >= self.budget;
-        let is_admitted = !is_reserve || self.reserve_used < reserve && !is_overdrawn && is_within_share();
+        let is_admitted = !is_reserve || self.reserve_used < reserve && !is_overdrawn && may_use_reserve();
         is_admitted.then_some(Grant { purpose, is_reserve })
     }
 

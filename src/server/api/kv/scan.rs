@@ -66,7 +66,7 @@ struct ScanPlan {
 impl KvHandler {
     /// Starts a scan, and returns the body of its response.
     ///
-    /// Errors: OVERLOADED if there is no memory for it.
+    /// Errors: OVERLOADED if it receives no memory in time.
     pub async fn scan(self: &Arc<Self>, options: ScanRequest, call: CallContext) -> Result<Body, CallError> {
         let range = scan_range(&options)?;
         let is_stale = validate::is_stale(options.consistency)?;
@@ -76,7 +76,7 @@ impl KvHandler {
             range,
             options,
             range_stream: None,
-            _memory: call.account.acquire_thread(call.deadline).await?,
+            _memory: self.reserve_scan(&call).await?,
             super_version: self.store.super_version(),
         };
         Ok(self.spawn_scan(plan, call))
@@ -100,13 +100,26 @@ impl KvHandler {
                 ..ScanRequest::default()
             },
             range_stream: Some((request, counts)),
-            // Kubernetes starts hundreds of calls at once, and does not repeat them after OVERLOADED.
-            _memory: call
-                .reserve_until_deadline(Purpose::Keys, call.account.thread_bytes())
-                .await?,
+            _memory: self.reserve_scan(&call).await?,
             super_version: self.store.super_version(),
         };
         Ok(self.spawn_scan(plan, call))
+    }
+
+    /// Waits for the memory of a scan. `--admission-timeout` does not apply: Kubernetes starts hundreds of
+    /// calls at once, and does not repeat them.
+    ///
+    /// Errors: OVERLOADED at the deadline of the caller. Without one, the wait outlasts the running scans.
+    async fn reserve_scan(&self, call: &CallContext) -> Result<Permit, CallError> {
+        let until = if call.deadline_stated {
+            call.deadline
+        } else {
+            call.deadline + self.scan_lifetime
+        };
+        let bytes = call.account.thread_bytes();
+        call.account
+            .acquire_until(Purpose::Keys, bytes, Some(until))
+            .await
     }
 
     /// Returns a body with the messages of `plan`, followed by the status.
@@ -246,7 +259,7 @@ impl RunningScan {
         let (mut rows, mut shared_bytes) = (ChunkEncoder::new(usize::MAX, COPIED_BYTES_MAX), 0);
         let rest = self
             .cursor
-            .read_piece(self.kv.scan_chunk_bytes, is_canceled, |pair| {
+            .read_piece(self.kv.scan_chunk_bytes, is_canceled, |pair, value_bytes| {
                 self.rows += 1;
                 self.last_key = pair.key.clone();
                 if pair.value.len() > COPIED_BYTES_MAX {
@@ -254,7 +267,7 @@ impl RunningScan {
                 }
                 match self.plan.range_stream {
                     Some(_) => rows.field(ROWS_FIELD, pair),
-                    None => rows.field(ROWS_FIELD, to_row(pair)),
+                    None => rows.field(ROWS_FIELD, to_row(pair, value_bytes)),
                 }
             });
         self.rest = rest.map_err(|error| self.kv.responder.store_error(&error))?;
@@ -307,12 +320,13 @@ impl RunningScan {
     }
 }
 
-fn to_row(pair: KeyValue) -> Row {
+fn to_row(pair: KeyValue, value_bytes: u64) -> Row {
     let metadata = KeyMetadata {
         create_revision: pair.create_revision.cast_unsigned(),
         mod_revision: pair.mod_revision.cast_unsigned(),
         version: pair.version.cast_unsigned(),
         lease: pair.lease,
+        value_bytes: Some(value_bytes),
     };
     Row {
         key: pair.key,

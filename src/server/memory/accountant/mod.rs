@@ -1,5 +1,6 @@
-//! The budget of memory for clients, their accounts, and the queue of tasks that wait for memory.
+//! The budget of memory for clients, their accounts, and their permits.
 
+mod queue;
 mod shares;
 #[cfg(test)]
 mod tests;
@@ -10,16 +11,15 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use futures::future::OptionFuture;
 use nezha_api::errors::{self, CallError};
-use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::Instant;
 
 use super::connection::{ClientId, Connection, Count, Counted};
 use super::fair_share::{Demand, ShortageRounds};
-use super::ledger::{Grant, MemoryLedger, PURPOSES, Purpose, RESERVE_SHARE};
+use super::ledger::{Grant, MemoryLedger, Purpose};
 use super::limits::ClientLimits;
 use crate::platform::{Mutex, MutexGuard};
+use queue::Queues;
 
 /// Memory of a connection without calls, in bytes.
 pub const CONNECTION_BYTES: u64 = 32 << 10;
@@ -32,10 +32,6 @@ pub const SCAN_THREADS_MAX: usize = 512;
 const THREAD_BYTES: u64 = 8 << 20;
 /// Maximum of [`Count::Input`].
 const INPUT_BYTES_MAX: u64 = 44 << 20;
-/// A connection may have one new call that waits for each such part of its share, in bytes.
-const WAITER_BYTES: u64 = 16 << 10;
-/// Interval at which a task that waits checks whether a round of `fair_share` is due.
-const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Retry delay for clients if the budget is exhausted.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 
@@ -45,7 +41,7 @@ pub struct Accountant {
     pub node: String,
     /// In bytes.
     pub budget: u64,
-    /// Maximum wait of [`Account::acquire`].
+    /// Maximum wait of [`Account::acquire`] without progress.
     wait: Duration,
     state: Mutex<AccountantState>,
     /// Copies of the state, for readers without the lock.
@@ -62,26 +58,17 @@ pub struct Accountant {
     lease_bytes: OnceLock<Box<dyn Fn() -> u64 + Send + Sync>>,
 }
 
-/// Position in a queue: whether the user is above its share, the bytes that the connection would hold, and
-/// the order of arrival. So the connection with the least memory is served first.
-type Position = (bool, u64, u64);
-
 #[derive(Default)]
 struct AccountantState {
     ledger: MemoryLedger,
-    queues: [BTreeMap<Position, Waiter>; PURPOSES],
-    arrivals: u64,
+    queues: Queues,
     /// The smallest of the tasks that were served since the last round.
     served: Option<Demand>,
-    /// As of the last round.
+    /// The smallest of the tasks that have given up since the last round.
+    failed: Option<Demand>,
+    /// Both as of the last round.
+    share: u64,
     users_above_share: BTreeSet<u64>,
-}
-
-struct Waiter {
-    account: Account,
-    purpose: Purpose,
-    bytes: u64,
-    permit: oneshot::Sender<Permit>,
 }
 
 impl Accountant {
@@ -185,46 +172,19 @@ impl Accountant {
         if total <= SHARE_BYTES_MIN {
             return Some(Grant::of(purpose));
         }
-        state.ledger.admit(purpose, || total <= self.equal_share())
+        // A scan keeps its memory for a long time, so a second one leaves the reserve to other connections.
+        let is_further_scan = purpose == Purpose::Keys && bytes.min(client.held_for(purpose)) >= THREAD_BYTES;
+        state
+            .ledger
+            .admit(purpose, || total <= self.equal_share() && !is_further_scan)
     }
 
     /// Enters the new size of a permit.
     fn resize(&self, state: &mut AccountantState, client: &Connection, grant: Grant, old: u64, new: u64) {
         state.ledger.resize(grant, old, new);
-        client.add(Count::Memory, new.wrapping_sub(old));
-        if grant.purpose == Purpose::Buffer {
-            client.add(Count::Buffered, new.wrapping_sub(old));
-        }
+        client.resize(grant.purpose, old, new);
         let is_exhausted = state.ledger.is_exhausted();
         self.is_exhausted.store(is_exhausted, Ordering::Relaxed);
-    }
-
-    /// Gives memory to the tasks that may have it now, and releases the lock.
-    fn serve_waiters(&self, mut state: MutexGuard<'_, AccountantState>) {
-        let mut served = Vec::new();
-        loop {
-            let firsts = state.queues.iter().filter_map(BTreeMap::first_key_value);
-            let admitted = firsts.filter_map(|(position, waiter)| {
-                let grant = self.admit(&state, &waiter.account, waiter.purpose, waiter.bytes)?;
-                Some((*position, grant))
-            });
-            let Some((position, grant)) = admitted.min_by_key(|(position, _)| *position) else {
-                break;
-            };
-            let waiter = state.queues[grant.purpose as usize].remove(&position);
-            let waiter = waiter.expect("the position is from this queue");
-            let size = waiter.demand(&state);
-            state.served = Some(state.served.map_or(size, |other| other.min(size)));
-            served.push((
-                waiter.account.enter(&mut state, grant, waiter.bytes),
-                waiter.permit,
-            ));
-        }
-        // If a task no longer waits, its permit is dropped, which takes the lock.
-        drop(state);
-        for (permit, sender) in served {
-            let _ = sender.send(permit);
-        }
     }
 }
 
@@ -292,13 +252,13 @@ impl Account {
         Some(self.enter(&mut state, grant, bytes))
     }
 
-    /// Reserves `bytes`. Waits until `until`, but at most `--admission-timeout`. Errors: OVERLOADED.
+    /// Reserves `bytes`. Waits until `until`, but at most `--admission-timeout` unless the connection reads
+    /// the responses to earlier calls. Errors: OVERLOADED.
     pub async fn acquire(&self, purpose: Purpose, bytes: u64, until: Instant) -> Result<Permit, CallError> {
         if let Some(permit) = self.try_acquire(purpose, bytes) {
             return Ok(permit);
         }
-        let until = until.min(Instant::now() + self.accountant().wait);
-        self.acquire_until(purpose, bytes, Some(until)).await
+        Box::pin(self.wait(purpose, bytes, Some(until), Some(self.accountant().wait))).await
     }
 
     /// Reserves `bytes`. Waits until `until`, or without a limit. Other connections may be cut off in this
@@ -314,7 +274,7 @@ impl Account {
         match self.try_acquire(purpose, bytes) {
             Some(permit) => Ok(permit),
             // Boxed, so that the futures of the callers stay small.
-            None => Box::pin(self.wait(purpose, bytes, until)).await,
+            None => Box::pin(self.wait(purpose, bytes, until, None)).await,
         }
     }
 
@@ -330,57 +290,6 @@ impl Account {
     /// Returns the reservation for such a thread, in bytes.
     pub fn thread_bytes(&self) -> u64 {
         THREAD_BYTES.max(self.accountant().budget / SCAN_THREADS_MAX as u64 * 2)
-    }
-
-    async fn wait(&self, purpose: Purpose, bytes: u64, until: Option<Instant>) -> Result<Permit, CallError> {
-        let accountant = self.accountant();
-        let is_new = matches!(purpose, Purpose::Call | Purpose::LongLived);
-        let is_late = until.is_some_and(|until| Instant::now() >= until);
-        if is_late || is_new && self.get(Count::Waiters) >= accountant.share() / WAITER_BYTES {
-            return Err(self.overloaded(bytes));
-        }
-        let _waiter = self.count(Count::Waiters, 1);
-        let served = async {
-            let _slot = self.queued[purpose as usize].acquire().await;
-            let _wanted = self.count(Count::WantedBytes, bytes);
-            let (_queued, mut permit) = self.enqueue(purpose, bytes);
-            loop {
-                accountant.enforce_shares(Instant::now());
-                if let Ok(permit) = timeout(CHECK_INTERVAL, &mut permit).await {
-                    return permit;
-                }
-            }
-        };
-        tokio::select! {
-            biased;
-            error = self.cut_off_error() => Err(error),
-            permit = served => permit.map_err(|_| self.overloaded(bytes)),
-            Some(()) = OptionFuture::from(until.map(sleep_until)) => Err(self.overloaded(bytes)),
-        }
-    }
-
-    fn enqueue(&self, purpose: Purpose, bytes: u64) -> (Queued<'_>, oneshot::Receiver<Permit>) {
-        let (accountant, (permit, receiver)) = (self.accountant(), oneshot::channel());
-        let waiter = Waiter {
-            account: self.clone(),
-            purpose,
-            bytes,
-            permit,
-        };
-        let mut state = accountant.state.lock();
-        state.arrivals += 1;
-        // The size of a large request counts only in part, so that smaller ones cannot starve it.
-        let counted_max = accountant.equal_share().max(accountant.budget / RESERVE_SHARE);
-        let earlier = self.get(Count::Memory) + self.get(Count::WantedBytes) - bytes;
-        let position = (
-            state.users_above_share.contains(&self.user()),
-            earlier.max(SHARE_BYTES_MIN) + bytes.min(counted_max),
-            state.arrivals,
-        );
-        state.queues[purpose as usize].insert(position, waiter);
-        // Memory may have been released since the first attempt.
-        accountant.serve_waiters(state);
-        (Queued(accountant, purpose, position), receiver)
     }
 
     /// Adds `bytes` to [`Count::Input`], if this connection may have them. Errors: OVERLOADED.
@@ -417,18 +326,6 @@ impl Account {
             grant,
             bytes: AtomicU64::new(bytes),
         }))
-    }
-}
-
-/// Removes a task from its queue when it is dropped.
-struct Queued<'a>(&'a Accountant, Purpose, Position);
-
-impl Drop for Queued<'_> {
-    fn drop(&mut self) {
-        let mut state = self.0.state.lock();
-        if state.queues[self.1 as usize].remove(&self.2).is_some() {
-            self.0.serve_waiters(state);
-        }
     }
 }
 

@@ -1,31 +1,19 @@
 //! Computes the share of a connection, and cuts off the connections that `fair_share` selects.
 
-use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Accountant, AccountantState, CONNECTION_BYTES, SHARE_BYTES_MIN, Waiter};
+use super::{Accountant, AccountantState, CONNECTION_BYTES, SHARE_BYTES_MIN};
 use crate::memory::connection::{Connection, Count};
-use crate::memory::fair_share::{Cause, Demand, Shortage, flooding, max_min_share, users_above_share};
+use crate::memory::fair_share::{Cause, Shortage, flooding, max_min_share, users_above_share};
 use crate::memory::ledger::Purpose;
 use crate::metrics::CLIENT_CUTOFFS;
 use crate::platform::MutexGuard;
 
 /// Time for which a computed share is used again, because computing it visits all connections.
 const SHARE_LIFETIME: Duration = Duration::from_millis(50);
-
-impl Waiter {
-    pub(super) fn demand(&self, state: &AccountantState) -> Demand {
-        Demand {
-            is_user_above_share: state.users_above_share.contains(&self.account.user()),
-            held: self.account.get(Count::Memory),
-            wanted: self.bytes,
-            client: self.account.id,
-        }
-    }
-}
 
 impl Accountant {
     fn budget_without_leases(&self) -> u64 {
@@ -61,8 +49,14 @@ impl Accountant {
         let users_above_share = users_above_share(&clients, self.budget_without_leases());
         let mut state = self.state.lock();
         state.users_above_share.clone_from(&users_above_share);
-        let served = state.served.take();
-        let waiters = state.queues.iter().flat_map(BTreeMap::values);
+        state.share = share;
+        state.update_ranks();
+        let (served, failed) = (state.served.take(), state.failed.take());
+        let waiters = state.queues.waiters();
+        let urgent = state
+            .queues
+            .waiters()
+            .filter(|waiter| waiter.is_urgent(&state, now));
         let shortage = Shortage {
             share,
             idle_bytes: CONNECTION_BYTES,
@@ -73,9 +67,12 @@ impl Accountant {
                 .map(|waiter| waiter.demand(&state))
                 .chain(served)
                 .collect(),
+            urgent: urgent.map(|waiter| waiter.demand(&state)).chain(failed).collect(),
             is_moving: served.is_some(),
+            admission_timeout: self.wait,
         };
-        drop(state);
+        // Another task may now be the first of its queue.
+        self.serve_waiters(state);
         for (client, cause) in rounds.run(now, clients, &shortage) {
             self.cut_off(&client, cause);
         }

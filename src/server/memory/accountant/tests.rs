@@ -4,7 +4,7 @@
 use futures::FutureExt;
 use futures::future::join_all;
 use nezha_api::errors::Reason;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::*;
 use crate::memory::Cause;
@@ -66,7 +66,7 @@ async fn a_connection_is_not_cut_off_for_its_own_earlier_call() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_slowest_connection_above_its_share_is_cut_off_within_two_seconds() {
+async fn the_slowest_reader_above_its_share_is_cut_off_before_another_call_fails() {
     let all @ [faster, slower, within, idle, waiter] = &accounts();
     hold(faster, 30 * MIB, MIB);
     hold(slower, 20 * MIB, MIB / 10);
@@ -76,7 +76,7 @@ async fn the_slowest_connection_above_its_share_is_cut_off_within_two_seconds() 
     let start = Instant::now();
     // Larger than its share, so that it does not get the reserve.
     acquire(waiter, 16 * MIB).await.unwrap();
-    assert!((Duration::from_secs(1)..Duration::from_secs(2)).contains(&start.elapsed()));
+    assert!((WAIT / 2..WAIT * 3 / 4).contains(&start.elapsed()));
     assert_eq!(cut_off(all), [1]);
     assert!(
         slower
@@ -257,4 +257,142 @@ async fn small_connections_count_for_the_share_of_their_user() {
     }
     waiter.user_id.store(3, Ordering::Relaxed);
     acquire(waiter, 4 * MIB).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn unread_responses_and_watches_are_cut_off_within_two_seconds() {
+    for (purpose, unfinished) in [(Purpose::Response, 1), (Purpose::LongLived, 0)] {
+        let [holder, waiter] = &accounts();
+        let _held = (
+            holder.charge(purpose, BUDGET),
+            holder.count(Count::Unfinished, unfinished),
+        );
+        let _ = timeout(
+            Duration::from_secs(2),
+            waiter.acquire_until(purpose, BUDGET, None),
+        )
+        .await;
+        assert!(holder.cut_off.initialized());
+    }
+}
+
+/// Runs a scan of `bytes`. The scans of a connection share `rate` bytes per second.
+async fn scan(account: &Account, mut bytes: u64, rate: u64) {
+    let until = Instant::now() + Duration::from_secs(660);
+    let _thread = account
+        .acquire_until(Purpose::Keys, THREAD_BYTES, Some(until))
+        .await
+        .unwrap();
+    // As in a real scan, the messages follow the admission, and exceed the budget.
+    sleep(Duration::from_millis(10)).await;
+    let _messages = (
+        account.charge(Purpose::Response, 3 * MIB),
+        account.count(Count::Unfinished, 1),
+    );
+    while bytes > 0 {
+        sleep(Duration::from_millis(100)).await;
+        let sent = bytes.min(rate / 10 / account.get(Count::Unfinished));
+        account.add(Count::SentBytes, sent);
+        bytes -= sent;
+    }
+}
+
+/// Regression: the connections of one benchmark were cut off for each other.
+#[tokio::test(start_paused = true)]
+async fn readers_wait_for_each_other_at_any_speed() {
+    for (connections, rate) in [
+        (1, 32 * MIB),
+        (4, 32 * MIB),
+        (4, 3 * MIB),
+        (4, MIB / 2),
+        (64, 8 * MIB),
+    ] {
+        let accountant = Accountant::new("n1", 4 * BUDGET, WAIT);
+        let all = Vec::from_iter((0..connections).map(|_| accountant.open(String::new(), String::new())));
+        let run = async |thread: usize| {
+            for turn in 0..3 {
+                let bytes = (1 + (7 * thread as u64 + 11 * turn) % 25) * MIB;
+                // The first connections take all memory before the others start.
+                scan(&all[thread * connections / 64], bytes, rate).await;
+            }
+        };
+        join_all((0..64).map(run)).await;
+        assert_eq!(
+            accountant.clients().len(),
+            connections,
+            "at {rate} bytes per second"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_reader_keeps_its_connection_if_the_other_call_can_wait() {
+    let all @ [reader, waiter] = &accounts();
+    let scans = join_all((0..8).map(|_| scan(reader, 2 * MIB, 8 * MIB)));
+    let other = async {
+        sleep(Duration::from_millis(100)).await;
+        acquire(waiter, 40 * MIB).await.unwrap();
+    };
+    tokio::join!(scans, other);
+    assert!(cut_off(all).is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_reader_is_cut_off_for_calls_that_give_up_early() {
+    for (stated, actual) in [(WAIT / 100, WAIT), (100 * WAIT, WAIT / 3)] {
+        let [slow, impatient] = &accounts();
+        hold(slow, BUDGET, MIB);
+        let start = Instant::now();
+        let call = || impatient.acquire(Purpose::Response, 40 * MIB, Instant::now() + stated);
+        while !matches!(timeout(actual, call()).await, Ok(Ok(_))) {
+            assert!(start.elapsed() < WAIT / 2);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_reader_is_also_cut_off_for_a_reader_within_its_share() {
+    for deadline in [None, Some(4 * WAIT)] {
+        let all @ [slow, other] = &accounts();
+        hold(slow, 2 * BUDGET, MIB);
+        hold(other, 2 * MIB, MIB);
+        let until = deadline.map(|deadline| Instant::now() + deadline);
+        let call = other.acquire_until(Purpose::Response, MIB, until);
+        timeout(4 * WAIT, call).await.unwrap().unwrap();
+        assert_eq!(cut_off(all), [0]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_admission_timeout_starts_when_a_client_stops_reading() {
+    let [lone] = &accounts();
+    let _held = lone.charge(Purpose::Response, BUDGET);
+    let mut call = Box::pin(acquire(lone, MIB));
+    for _ in 0..10 {
+        assert!(timeout(WAIT / 2, &mut call).await.is_err());
+        lone.add(Count::SentBytes, MIB);
+    }
+    timeout(WAIT * 11 / 10, call).await.unwrap().unwrap_err();
+}
+
+/// Regression: a task kept the rank of its arrival, so that later ones could precede it forever.
+#[tokio::test(start_paused = true)]
+async fn later_calls_of_a_connection_do_not_starve_an_earlier_one() {
+    let [lone] = &accounts();
+    let held = lone.charge(Purpose::Response, 4 * BUDGET);
+    let [mut earlier, mut later] = [(); 2].map(|()| Box::pin(acquire(lone, BUDGET)));
+    assert!((&mut earlier).now_or_never().is_none());
+    held.resize(BUDGET);
+    assert!(timeout(WAIT / 5, &mut later).await.is_err());
+    drop(held);
+    assert!(earlier.now_or_never().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_slow_readers_with_one_call_each_do_not_block_a_similar_call() {
+    let [waiter, slow @ ..] = &accounts::<9>();
+    for account in slow {
+        hold(account, 8 * MIB, MIB / 10);
+    }
+    acquire(waiter, 8 * MIB).await.unwrap();
 }

@@ -154,7 +154,7 @@ async fn the_frames_of_waiting_uploads_count_as_input() {
     let mut waiting = body(&account, BodyKind::Unary, &sent, sent.len(), false);
     assert!(waiting.frame().now_or_never().is_none());
     assert_eq!(
-        [Count::Input, Count::Buffered].map(|count| account.get(count)),
+        [account.get(Count::Input), account.held_for(Purpose::Buffer)],
         [60_005; 2]
     );
 }

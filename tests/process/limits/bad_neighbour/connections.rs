@@ -190,6 +190,29 @@ fn unread_frames_of_one_byte_take_little_memory() {
 }
 
 #[test]
+fn a_slow_reader_is_cut_off_before_a_call_of_another_client_fails() {
+    let cluster = small_cluster(1).start_and_serve();
+    let node = &cluster.nodes[0];
+    block_on(async {
+        let victim = node.conn();
+        victim.put_surely("key", vec![7; 1 << 20]).await;
+        let mut slow = connect(&node.client, Window::Slow).await;
+        for _ in 0..200 {
+            start_get(&mut slow);
+        }
+        for _ in 0..100 {
+            slow.exchange(TICK).await.unwrap();
+        }
+        // Idle connections make the value larger than an equal share, so that its get cannot use the reserve.
+        let _idle = idle_connections(&node.client, 64).await;
+        let read = async { while slow.exchange(TICK).await.is_ok() {} };
+        let (value, ended) = tokio::join!(victim.get("key"), tokio::time::timeout(SERVING_PATIENCE, read));
+        value.unwrap();
+        ended.expect("the member must cut it off");
+    });
+}
+
+#[test]
 fn a_client_that_is_cut_off_and_the_operator_learn_the_reason() {
     const ENHANCE_YOUR_CALM: &str = "GOAWAY with code 11: ";
     let mut cluster = small_cluster(1).start_and_serve();
