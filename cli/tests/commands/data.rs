@@ -188,7 +188,10 @@ fn scan_formats() {
         .run(&["scan", "-w", "json"])
         .is(0, &format!("[\n{first},\n{second}\n]\n"));
     server.run(&["scan", "-w", "json", "nothing"]).is(0, "[]\n");
-    let keys = r#"{"key":"a/1","key_encoding":"utf8","create_revision":2,"mod_revision":2,"version":1}"#;
+    let keys = concat!(
+        r#"{"key":"a/1","key_encoding":"utf8","value_bytes":3,"#,
+        r#""create_revision":2,"mod_revision":2,"version":1}"#
+    );
     server
         .run(&["scan", "-w", "jsonl", "--keys-only", "a"])
         .is(0, &format!("{keys}\n"));
@@ -197,6 +200,10 @@ KEY                                  REVISION  VERSION      SIZE  VALUE
 a/1                                         2        1        3B  one
 ";
     server.run(&["scan", "-w", "table", "a"]).is(0, table);
+    let sizes = table.replace("  VALUE", "").replace("  one", "");
+    server
+        .run(&["scan", "-w", "table", "--keys-only", "a"])
+        .is(0, &sizes);
 }
 
 #[test]
