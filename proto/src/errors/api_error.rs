@@ -5,7 +5,9 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, FieldViolation, StatusExt};
 
-use super::{DOMAIN, LEADER_ENDPOINT_TRAILER, RESUME_KEY_TRAILER, Reason, field, is_connect_error};
+use super::{
+    DOMAIN, LEADER_ENDPOINT_TRAILER, RESUME_KEY_TRAILER, Reason, field, is_connect_error, translate,
+};
 
 /// The leader, as far as the responding member knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,7 +107,8 @@ impl From<Status> for CallError {
 }
 
 impl From<CallError> for Status {
-    fn from(error: CallError) -> Self {
+    fn from(mut error: CallError) -> Self {
+        error.message = translate(error.message);
         let Some(reason) = error.reason else {
             return Status::new(error.code, error.message);
         };
@@ -192,6 +195,10 @@ mod tests {
             (timed_out("n1", "a leader"), Reason::TimedOut),
             (not_ready("n1", "applied 3 of 9"), Reason::NotReady),
             (stopping("n1"), Reason::Stopping),
+            (
+                member_unreachable("n1", "n2", "refused"),
+                Reason::MemberUnreachable,
+            ),
             (
                 wrong_member("n1", "is member 1, not member 2"),
                 Reason::WrongMember,

@@ -101,6 +101,12 @@ pub fn wrong_member(node: &str, difference: &str) -> CallError {
     transient(Reason::WrongMember, node, text, ELECTION_RETRY_DELAY)
 }
 
+/// This member has relayed a call to `member`, and has received no response.
+pub fn member_unreachable(node: &str, member: &str, cause: &str) -> CallError {
+    let text = format!("{node} cannot reach {member}: {cause}");
+    transient(Reason::MemberUnreachable, node, text, LIFECYCLE_RETRY_DELAY)
+}
+
 /// Too many requests or bytes are in flight; nothing was proposed.
 pub fn overloaded(node: &str, what: &str, retry_after: Duration) -> CallError {
     let text = format!(

@@ -34,6 +34,8 @@ reasons! {
     Stopping: "STOPPING", Unavailable, true;
     /// The address leads to another member or cluster than the request states. Not proposed.
     WrongMember: "WRONG_MEMBER", Unavailable, true;
+    /// The request names another member, which has not responded to this one.
+    MemberUnreachable: "MEMBER_UNREACHABLE", Unavailable, true;
     /// Too many requests or bytes are in flight; retry after the stated delay. Not proposed.
     Overloaded: "OVERLOADED", ResourceExhausted, true;
     /// Writes are stalled until gc has freed space: log and values have nearly reached their space limit. Not

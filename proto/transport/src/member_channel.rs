@@ -84,6 +84,11 @@ impl MemberChannel {
         }
     }
 
+    /// Returns the id of the member that has sent the last response; 0 if it is unknown.
+    pub fn responder(&self) -> u64 {
+        self.state.responder.lock().map_or(0, |(_, node_id)| node_id)
+    }
+
     /// Returns whether the channel must be replaced, because the last response was not from member `node_id`
     /// (0: any member) of the expected cluster.
     pub fn is_misdirected(&self, node_id: u64) -> bool {

@@ -11,6 +11,7 @@ use nezha_api::v1::WriteId;
 use nezha_api::{WRITE_ID_HEADER, transfer_time};
 use nezha_store::command::Author;
 use nezha_store::system::auth::{Auth, Caller};
+use nezha_transport::{TO_HEADER, header_number};
 use prost::Message;
 use tokio::time::{Instant, timeout_at};
 use tonic::Request;
@@ -85,6 +86,8 @@ pub struct CallContext {
     pub is_etcd: bool,
     /// Whether the client has set `hasleader`.
     pub requires_leader: bool,
+    /// Id of the member that must serve the call; 0: any.
+    pub addressee: u64,
     /// Arrival of the request.
     pub arrived: Instant,
     /// Slightly before the deadline of the caller, so that it receives a specific error instead of its own
@@ -145,6 +148,7 @@ impl CallContext {
             token,
             is_etcd,
             requires_leader: metadata.contains_key(HAS_LEADER),
+            addressee: header_number(metadata.as_ref(), TO_HEADER),
             no_forward: set(NO_FORWARD),
             arrived,
             deadline: stated.unwrap_or_else(|| after(Instant::now(), DEADLINE_DEFAULT)),
@@ -191,6 +195,7 @@ impl CallContext {
             is_etcd: self.is_etcd,
             // As in etcd, an open stream survives an election.
             requires_leader: false,
+            addressee: 0,
             no_forward: self.no_forward,
             arrived,
             deadline: if stated {
@@ -228,7 +233,7 @@ impl CallContext {
         }
     }
 
-    /// Reserves memory for a response of `bytes`. Errors: OVERLOADED after `--admission-timeout`.
+    /// Reserves memory for a response of `bytes`. Errors: see [`Account::acquire`].
     pub async fn reserve(&self, bytes: u64) -> Result<Permit, CallError> {
         self.account
             .acquire(Purpose::Response, bytes, self.deadline)

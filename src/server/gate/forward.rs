@@ -2,40 +2,27 @@
 
 use std::error::Error;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Buf, Bytes};
 use futures::future::OptionFuture;
-use nezha_api::codec::{AnyCodec, AnyMessage, Decode};
+use nezha_api::codec::{AnyMessage, Decode};
 use nezha_api::errors::{self, ApiError, CallError, LeaderHint, Reason};
 use nezha_raft::RaftHandle;
 use nezha_transport::Dialer;
 use tokio::time::{Instant, timeout_at};
-use tonic::body::Body;
-use tonic::client::Grpc;
-use tonic::codegen::http;
-use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Request, Response, Status};
-use tower::util::MapResponse;
 
 use super::any_method::AnyMethod;
 use super::call_context::{CUT_OFF, CallContext, LEADER_REVISION, Origin, REQUEST_BYTES};
 use super::leader_connection::{LARGE_MESSAGE_BYTES, LeaderConnection};
 use super::methods::{Access, ETCD_CLUSTER_SERVICE};
+use super::peer_call::{self, PeerCallError, cut_off};
 use super::read_point::LEADER_WAIT;
+use super::relay::Relay;
 use super::write_stream;
-use crate::memory::admission::{AdmittedBody, BodyKind, FORWARDED_WINDOW_BYTES, MessageLimit, PermitSlot};
-use crate::memory::{Account, Admitted, Cause, Limit, Purpose, Reply, UNCOUNTED_BYTES_MAX};
+use crate::memory::admission::{FORWARDED_WINDOW_BYTES, PermitSlot};
+use crate::memory::{Admitted, Limit, Purpose, Reply, UNCOUNTED_BYTES_MAX};
 use crate::node_state::{Readiness, Responder};
-
-/// The responses of the leader are counted, because a slow client keeps them in the memory of this member.
-const RESPONSE_LIMIT: MessageLimit = MessageLimit {
-    kind: BodyKind::Response,
-    message_bytes_max: u32::MAX as u64,
-    too_large: |_, _| unreachable!("the length of a message has 32 bits"),
-    is_txn: false,
-    needs_permit: false,
-};
 
 /// Forwards calls to the leader.
 pub struct Forwarder {
@@ -43,6 +30,7 @@ pub struct Forwarder {
     readiness: Arc<Readiness>,
     raft: RaftHandle,
     connection: LeaderConnection,
+    pub(super) relay: Relay,
 }
 
 impl Forwarder {
@@ -53,8 +41,9 @@ impl Forwarder {
         raft: RaftHandle,
         dialer: Dialer,
     ) -> Self {
-        let connection = LeaderConnection::new(dialer, raft.identity().clone());
+        let connection = LeaderConnection::new(dialer.clone(), raft.identity().clone());
         Self {
+            relay: Relay::new(responder.name.clone(), raft.clone(), dialer),
             responder,
             readiness,
             raft,
@@ -261,46 +250,20 @@ impl Attempt<'_> {
         ) = (self.forwarder, self.call);
         let channel = connection.channel(self.leader.id, self.addr, request.get_ref().encoded_len())?;
         raft.identity().sign(request.metadata_mut(), self.leader.id);
-        let has_responded = Arc::new(AtomicBool::new(false));
-        let admit = {
-            let (account, until, has_responded) =
-                (call.account.clone(), call.deadline, has_responded.clone());
-            move |response: http::Response<Body>| {
-                if response.headers().contains_key(CUT_OFF) {
-                    cut_off(&account);
+        let response = peer_call::send(channel, self.path, request, call, slot).await;
+        response.map_err(
+            |PeerCallError {
+                 status,
+                 has_responded,
+             }| {
+                // Without memory for the response, the error would say that nothing was changed.
+                if self.access == Access::LeaderWrite && has_responded {
+                    return errors::response_failed(&responder.name, &ApiError::from_status(&status));
                 }
-                has_responded.store(
-                    !response.headers().contains_key(Status::GRPC_STATUS),
-                    Ordering::Relaxed,
-                );
-                response.map(|body| Body::new(AdmittedBody::new(body, RESPONSE_LIMIT, account, slot, until)))
-            }
-        };
-        let mut grpc = Grpc::new(MapResponse::new(channel, admit)).max_decoding_message_size(usize::MAX);
-        grpc.ready()
-            .await
-            .map_err(|error| self.client_error(Status::from_error(error.into())))?;
-        let path = PathAndQuery::from_static(self.path);
-        let codec = AnyCodec(|message| Ok(message.copy_to_bytes(message.remaining())));
-        let response = grpc.unary(request, path, codec).await;
-        response.map_err(|status| {
-            let has_responded = has_responded.load(Ordering::Relaxed);
-            // After the headers, the leader reports a cut-off with the reset ENHANCE_YOUR_CALM.
-            if has_responded && status.code() == Code::ResourceExhausted && status.details().is_empty() {
-                cut_off(&call.account);
-            }
-            // Without memory for the response, the error would say that nothing was changed.
-            if self.access == Access::LeaderWrite && has_responded {
-                return errors::response_failed(&responder.name, &ApiError::from_status(&status));
-            }
-            self.client_error(status)
-        })
+                self.client_error(status)
+            },
+        )
     }
-}
-
-/// Closes the connection of a client that the leader has cut off.
-fn cut_off(account: &Account) {
-    account.accountant().cut_off(account, Cause::Forwarded);
 }
 
 /// Returns the error for a call to which `leader` has not responded in time.

@@ -22,6 +22,15 @@ const CONNECTION_WINDOW_BYTES: u32 = u32::MAX >> 1;
 /// network is slow.
 pub(super) const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 
+/// Returns the settings of a connection that carries the calls of clients to the peer address `endpoint`.
+pub(super) fn peer_endpoint(endpoint: &str) -> Result<Endpoint, CallError> {
+    Ok(Endpoint::from_shared(format!("http://{endpoint}"))
+        .map_err(|e| errors::invalid_request("peer_endpoint", &format!("{endpoint}: {e}")))?
+        .connect_timeout(CONNECT_WAIT)
+        .initial_stream_window_size(RESPONSE_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES))
+}
+
 /// The connections to the leader: one for large messages, and one for all others.
 ///
 /// Invariant: at most one leader. A change of its address replaces the connections, and so does a response of
@@ -82,11 +91,7 @@ impl LeaderConnection {
     }
 
     fn connect(&self, endpoint: &str) -> Result<Channels, CallError> {
-        let to = Endpoint::from_shared(format!("http://{endpoint}"))
-            .map_err(|e| errors::invalid_request("leader_endpoint", &format!("{endpoint}: {e}")))?
-            .connect_timeout(CONNECT_WAIT)
-            .initial_stream_window_size(RESPONSE_WINDOW_BYTES)
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+        let to = peer_endpoint(endpoint)?;
         Ok(Channels {
             small: MemberChannel::new(self.dialer.lazy(to.clone()), self.identity.cluster_id),
             large: MemberChannel::new(self.dialer.lazy(to), self.identity.cluster_id),

@@ -8,7 +8,7 @@ use nezha_store::system::auth::Need;
 use super::call_context::{Origin, is_etcd};
 use super::needs::*;
 use Access::{Always, LeaderRead, LeaderWrite, Local, Watch};
-use Ports::{Both, Client, Peer};
+use Ports::{Both, Client, Peer, Relayed};
 use Size::{Pipeline, Small, SmallStream, Txn, Value, WatchStream};
 
 /// Prefix of the messages of Raft. The peer port passes them to `raft/network/server.rs`, which checks each
@@ -59,7 +59,7 @@ methods! {
         Both, Value, |delete| write_key(&delete.key, delete.precondition.is_some()),
         |_| LeaderWrite, shared if |_| true => Delete;
     GET(v1::GetRequest): ["/nezha.v1.KvService/Get"],
-        Client, Small, |get| read_key(&get.key), |_| Local;
+        Relayed, Small, |get| read_key(&get.key), |_| Local;
     SCAN(v1::ScanRequest): ["/nezha.v1.KvService/Scan"],
         Client, Small, scan, |_| Local;
     LIST_CHILDREN(v1::ListChildrenRequest): ["/nezha.v1.KvService/ListChildren"],
@@ -99,11 +99,11 @@ methods! {
 
     // Like STATUS, it returns only numbers. With `root`, the polls of a backup would fill the audit log.
     GET_POSITION(v1::GetPositionRequest): ["/nezha.v1.BackupService/GetPosition"],
-        Client, Small, any_user, |_| Local;
+        Relayed, Small, any_user, |_| Local;
     READ_SNAPSHOT(v1::ReadSnapshotRequest): ["/nezha.v1.BackupService/ReadSnapshot"],
-        Client, Small, root, |_| Local;
+        Relayed, Small, root, |_| Local;
     READ_LOG(v1::ReadLogRequest): ["/nezha.v1.BackupService/ReadLog"],
-        Client, Small, root, |_| Local;
+        Relayed, Small, root, |_| Local;
     RECORD_BACKUP(v1::RecordBackupRequest): ["/nezha.v1.BackupService/RecordBackup"],
         Both, Small, root, |_| LeaderWrite;
     IMPORT(v1::ImportRequest): ["/nezha.v1.ImportService/Import"],
@@ -183,25 +183,25 @@ methods! {
 
     // Members request STATUS, GC_STATUS, HASH and SCRUB from each other.
     STATUS(v1::StatusRequest): ["/nezha.v1.MaintenanceService/Status"],
-        Both, Small, any_user, |_| Always;
+        Relayed, Small, any_user, |_| Always;
     GC_STATUS(v1::GcStatusRequest): ["/nezha.v1.MaintenanceService/GcStatus"],
-        Both, Small, root, |_| Always;
+        Relayed, Small, root, |_| Always;
     HASH(v1::HashRequest): ["/nezha.v1.MaintenanceService/Hash"],
-        Both, Small, root, |_| Always;
+        Relayed, Small, root, |_| Always;
     GC_RUN(v1::GcRunRequest): ["/nezha.v1.MaintenanceService/GcRun"],
-        Client, Small, root, |_| Always;
+        Relayed, Small, root, |_| Always;
     SCRUB(v1::ScrubRequest): ["/nezha.v1.MaintenanceService/Scrub"],
-        Both, Small, root, |_| Always;
+        Relayed, Small, root, |_| Always;
     GC_PAUSE(v1::GcPauseRequest): ["/nezha.v1.MaintenanceService/GcPause"],
-        Client, Small, root, |_| Always;
+        Relayed, Small, root, |_| Always;
     GC_RESUME(v1::GcResumeRequest): ["/nezha.v1.MaintenanceService/GcResume"],
-        Client, Small, root, |_| Always;
+        Relayed, Small, root, |_| Always;
     PURGE(v1::PurgeRequest): ["/nezha.v1.MaintenanceService/Purge"],
-        Client, Small, root, |_| Always;
+        Relayed, Small, root, |_| Always;
     LOG_LEVEL(v1::LogLevelRequest): ["/nezha.v1.MaintenanceService/LogLevel"],
-        Client, Small, root, |_| Always;
+        Relayed, Small, root, |_| Always;
     CLIENTS(v1::ClientsRequest): ["/nezha.v1.MaintenanceService/Clients"],
-        Client, Small, root, |_| Always;
+        Relayed, Small, root, |_| Always;
     CHECK_LEADER(peer::CheckLeaderRequest): ["/nezha.peer.v1.HealthService/CheckLeader"],
         Peer, Small, root, |_| LeaderRead;
 
@@ -393,12 +393,14 @@ pub enum Ports {
     Peer,
     /// Both ports.
     Both,
+    /// Both ports, and a client may name the member that serves the call: see `relay.rs`.
+    Relayed,
 }
 
 impl Ports {
     /// Whether these ports include the one at which calls of `origin` arrive.
     pub fn serve(self, origin: Origin) -> bool {
-        self == Both || (self == Client) == (origin == Origin::Client)
+        matches!(self, Both | Relayed) || (self == Client) == (origin == Origin::Client)
     }
 }
 

@@ -14,8 +14,10 @@ pub mod leader_connection;
 pub mod methods;
 mod needs;
 pub mod outcome;
+mod peer_call;
 pub mod read_point;
 pub mod refusal;
+mod relay;
 pub mod write_stream;
 
 use std::sync::Arc;
@@ -32,9 +34,9 @@ use crate::metrics::PROPOSALS_FAILED;
 use crate::node_state::{LeaderInfo, Readiness, Responder};
 use any_method::{AnyMethod, AnyRequest, RequestMessage};
 use auth::{Authorization, Authorizer};
-use call_context::CallContext;
+use call_context::{CallContext, Origin};
 use forward::Forwarder;
-use methods::{Access, Method, ResponseKind};
+use methods::{Access, Method, Ports, ResponseKind};
 use outcome::{Outcomes, SentWrite};
 
 /// Which member serves a call now.
@@ -170,6 +172,13 @@ impl Gate {
             .authorizer
             .authorize(AnyRequest::new(method, &message), &mut call)
             .await?;
+        if method.row().ports == Ports::Relayed
+            && call.origin == Origin::Client
+            && ![0, self.responder.node_id].contains(&call.addressee)
+        {
+            let relaying = self.forwarder.relay.send(method.row(), message, &call, decode);
+            return authorization.finish(Box::pin(relaying).await);
+        }
         let is_write = method.access(message.as_any()) == Access::LeaderWrite;
         let kind = method.row().response.filter(|_| is_write);
         let given_id = call.write_id.filter(|_| kind.is_some());

@@ -10,9 +10,10 @@ use nezha_store::data_dir::Identity;
 use nezha_transport::{CLUSTER_ID_HEADER, FROM_HEADER, TO_HEADER, header_number};
 use tonic::body::Body;
 use tonic::codegen::Service;
-use tonic::codegen::http::{HeaderMap, Request, Response};
+use tonic::codegen::http::{Request, Response};
 
 use super::{ResponseFuture, reject};
+use crate::gate::methods::{MethodRules, Ports};
 use crate::node_state::StartPhase;
 
 /// Wraps the router of a port. Requests that state no cluster, such as those of etcd's clients, pass
@@ -37,7 +38,14 @@ impl<S> AddresseeCheck<S> {
     }
 }
 
-fn check(identity: &Identity, headers: &HeaderMap) -> Result<(), CallError> {
+/// Whether the gate relays this request if it is for another member. The calls of members are never relayed.
+fn may_relay(request: &Request<Body>) -> bool {
+    !request.headers().contains_key(FROM_HEADER)
+        && MethodRules::find(request.uri().path()).is_some_and(|row| row.ports == Ports::Relayed)
+}
+
+fn check(identity: &Identity, request: &Request<Body>) -> Result<(), CallError> {
+    let headers = request.headers();
     let cluster = header_number(headers, CLUSTER_ID_HEADER);
     let to = header_number(headers, TO_HEADER);
     let difference = if ![0, identity.cluster_id].contains(&cluster) {
@@ -45,7 +53,7 @@ fn check(identity: &Identity, headers: &HeaderMap) -> Result<(), CallError> {
             "belongs to cluster {:016x}, not to {cluster:016x}",
             identity.cluster_id
         )
-    } else if ![0, identity.node_id].contains(&to) {
+    } else if ![0, identity.node_id].contains(&to) && !may_relay(request) {
         format!("is member {}, not member {to}", identity.node_id)
     } else {
         return Ok(());
@@ -74,7 +82,7 @@ where
             // the caller expects.
             return reject(self.phase.error(&self.name));
         };
-        let response = match check(identity, request.headers()) {
+        let response = match check(identity, &request) {
             Ok(()) => self.router.call(request),
             Err(status) => reject(status),
         };

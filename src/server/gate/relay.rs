@@ -1,0 +1,106 @@
+//! Relays a call to the member that its metadata `nezha-to` names.
+//!
+//! Behind a port forward or a balancer, a client cannot choose its member by an address. Both members check
+//! the permissions of the client and count its memory, as for a call that is forwarded to the leader.
+
+use std::collections::BTreeMap;
+
+use nezha_api::codec::{AnyMessage, Decode};
+use nezha_api::errors::{self, ApiError, CallError, Reason};
+use nezha_raft::{MemberInfo, RaftHandle};
+use nezha_transport::{Dialer, MemberChannel};
+use parking_lot::Mutex;
+use tokio::time::timeout_at;
+use tonic::{Code, Status};
+
+use super::call_context::CallContext;
+use super::leader_connection::peer_endpoint;
+use super::methods::MethodRules;
+use super::peer_call;
+use crate::memory::admission::PermitSlot;
+use crate::memory::{Admitted, Limit, Reply};
+
+/// Relays the calls of clients to other members.
+pub(super) struct Relay {
+    name: String,
+    raft: RaftHandle,
+    dialer: Dialer,
+    /// By peer address. Forwarded writes have other connections, so that they never wait behind a backup.
+    channels: Mutex<BTreeMap<String, MemberChannel>>,
+}
+
+impl Relay {
+    /// Creates the relay of the member called `name`.
+    pub fn new(name: String, raft: RaftHandle, dialer: Dialer) -> Self {
+        Self {
+            name,
+            raft,
+            dialer,
+            channels: Mutex::default(),
+        }
+    }
+
+    /// Sends a unary call to its addressee, and decodes the response with `decode`.
+    ///
+    /// Errors: from the addressee, unchanged; MEMBER_UNREACHABLE.
+    pub async fn send(
+        &self,
+        method: &MethodRules,
+        message: AnyMessage,
+        call: &CallContext,
+        decode: Decode,
+    ) -> Reply<AnyMessage> {
+        let slot = call.account.limits.acquire(Limit::ForwardedCalls, 1);
+        let _slot = call
+            .wait_for("the earlier calls of this connection", slot)
+            .await?;
+        let (member, channel) = self.connect(call.addressee)?;
+        let (mut request, permit) = (call.forwarded(message), PermitSlot::default());
+        self.raft.identity().sign(request.metadata_mut(), member.id);
+        let sending = peer_call::send(channel, method.path(false), request, call, permit.clone());
+        let response = match timeout_at(call.deadline, sending).await {
+            Ok(Ok(response)) => decode(&mut response.into_inner()),
+            Ok(Err(error)) => Err(error.status),
+            Err(_) => Err(Status::deadline_exceeded("")),
+        };
+        let response = response.map_err(|status| self.client_error(&member, &status))?;
+        Ok(Admitted(response, permit.take()))
+    }
+
+    /// Returns the member `id`, and a channel to its peer port. Closes the channels to former addresses.
+    fn connect(&self, id: u64) -> Result<(MemberInfo, MemberChannel), CallError> {
+        let members = self.raft.metrics().members;
+        let Some(member) = members.iter().find(|member| member.id == id) else {
+            let cause = "it is not in the list of members; check `kvctl member list`";
+            return Err(errors::member_unreachable(
+                &self.name,
+                &format!("member {id}"),
+                cause,
+            ));
+        };
+        let endpoint = peer_endpoint(&member.node.peer_addr)?;
+        let mut channels = self.channels.lock();
+        channels.retain(|address, channel| {
+            let owner = members.iter().find(|member| member.node.peer_addr == *address);
+            owner.is_some_and(|owner| !channel.is_misdirected(owner.id))
+        });
+        let open = || MemberChannel::new(self.dialer.lazy(endpoint), self.raft.identity().cluster_id);
+        let channel = channels.entry(member.node.peer_addr.clone()).or_insert_with(open);
+        Ok((member.clone(), channel.clone()))
+    }
+
+    /// Converts an error of `member` or of the connection to the error for the client.
+    fn client_error(&self, member: &MemberInfo, status: &Status) -> CallError {
+        let error = ApiError::from_status(status);
+        let cause = match error.reason {
+            None if status.code() == Code::Unimplemented => {
+                "its version serves this call only at its client address; upgrade it".to_owned()
+            }
+            None if errors::is_timeout(status) => "no response in time".to_owned(),
+            None | Some(Reason::WrongMember) => errors::describe_status(status),
+            Some(_) => return Box::new(error),
+        };
+        let member = format!("{} at {}", member.node.name, member.node.peer_addr);
+        errors::member_unreachable(&self.name, &member, &cause)
+    }
+}
