@@ -24,7 +24,7 @@ use super::{Client, ClientError, EndpointFailure, FailureKind};
 const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(50);
 
 /// How often a call is repeated because the server has rejected its token.
-const TOKEN_RETRIES_MAX: u32 = 3;
+pub(crate) const TOKEN_RETRIES_MAX: u32 = 3;
 
 /// Cause of the failure of a write whose outcome a member has resolved.
 const NO_EFFECT: &str = "the write has not taken effect";
@@ -35,7 +35,7 @@ pub(crate) trait HasHeader {
 }
 
 /// A response, and the endpoint that has sent it.
-type ResponseFuture<'a> = BoxFuture<'a, Result<(Arc<Endpoint>, AnyMessage), ClientError>>;
+pub(crate) type ResponseFuture<'a> = BoxFuture<'a, Result<(Arc<Endpoint>, AnyMessage), ClientError>>;
 
 impl Client {
     /// Calls a unary method, and repeats it as [`Client::call`] does. The method of a write must have ids.
@@ -64,24 +64,6 @@ impl Client {
     ) -> Result<(ResponseHeader, A), ClientError> {
         let (endpoint, response) = self
             .call_any(kind, UnaryRequest::new(method, request), None, None)
-            .await?;
-        let mut response = response.downcast();
-        Ok((self.take_header(&endpoint, &mut response)?, response))
-    }
-
-    /// Sends a request about one member to its endpoint. Repeats it only after a new login.
-    pub(crate) async fn call_endpoint<
-        Q: Message + 'static,
-        A: Message + Default + Clone + HasHeader + 'static,
-    >(
-        &self,
-        address: &str,
-        kind: CallKind,
-        method: Method<Q, A>,
-        request: Q,
-    ) -> Result<(ResponseHeader, A), ClientError> {
-        let (endpoint, response) = self
-            .call_any_endpoint(address, kind, UnaryRequest::new(method, request))
             .await?;
         let mut response = response.downcast();
         Ok((self.take_header(&endpoint, &mut response)?, response))
@@ -233,6 +215,7 @@ impl Client {
                         let write = write?;
                         write.1.wait_in_doubt(&connection, options, request_bytes).await;
                         pool.failed(&endpoint);
+                        connection.replace_failed_pipeline();
                         Box::pin(self.resolve(write, sent_at + timeout)).await.ok()
                     };
                     let result = tokio::select! {
@@ -260,7 +243,7 @@ impl Client {
                     }
                     let error = match result {
                         Some(Ok(response)) => {
-                            endpoint.clear_penalty();
+                            endpoint.record_success(&connection);
                             connection.channel.pin_cluster();
                             return Ok((endpoint, response.into_inner()));
                         }
@@ -270,7 +253,14 @@ impl Client {
                                 continue;
                             }
                             let error = classify(kind, &endpoint, &status, timeout);
-                            if needs_new_connection(&status) {
+                            if error.is(FailureKind::NoLeader) || error.is(FailureKind::TimedOut) {
+                                connection.replace_failed_pipeline();
+                            }
+                            if matches!(error, AttemptError::Retryable { leader: Some(_), .. }) {
+                                // The address of the leader may lead to another cluster.
+                                connection.channel.pin_cluster();
+                            }
+                            if needs_new_connection(&status) || error.is(FailureKind::WrongMember) {
                                 // Without the penalty, each stale read at this endpoint would open a
                                 // connection.
                                 pool.failed(&endpoint);
@@ -327,7 +317,7 @@ impl Client {
     /// the cluster has ids. `timeout` applies to each request that this takes.
     async fn prepare(
         &self,
-        endpoint: &Endpoint,
+        endpoint: &Arc<Endpoint>,
         write_bytes: Option<usize>,
         timeout: Duration,
         deadline: Instant,
@@ -357,9 +347,9 @@ impl Client {
     }
 
     /// Returns the connection to `endpoint` and its generation. `remaining` is the time until `deadline`.
-    async fn connect_and_log_in(
+    pub(crate) async fn connect_and_log_in(
         &self,
-        endpoint: &Endpoint,
+        endpoint: &Arc<Endpoint>,
         remaining: Duration,
         login_timeout: Duration,
         deadline: Instant,
@@ -380,71 +370,13 @@ impl Client {
         Ok((connection, generation))
     }
 
-    fn call_any_endpoint<'a>(
-        &'a self,
-        address: &'a str,
-        kind: CallKind,
-        request: UnaryRequest,
-    ) -> ResponseFuture<'a> {
-        Box::pin(async move {
-            let options = &self.inner.options;
-            let endpoint = self.inner.pool.get(address, options)?;
-            let deadline = options.end_of(options.timeout);
-            let mut token_retries = 0..TOKEN_RETRIES_MAX;
-            let error = loop {
-                let remaining = deadline.saturating_duration_since(Instant::now());
-                let connecting = self.connect_and_log_in(&endpoint, remaining, remaining, deadline);
-                let (connection, generation) = match connecting.await {
-                    Ok(connected) => connected,
-                    Err(error) => break error,
-                };
-                let sent_at = Instant::now();
-                let timeout = deadline.saturating_duration_since(sent_at);
-                match tokio::time::timeout(timeout, request.send(&connection.channel, Some(timeout), None))
-                    .await
-                {
-                    Ok(Ok(response)) => return Ok((endpoint, response.into_inner())),
-                    Ok(Err(status)) => {
-                        if connection.expire_login(&status, sent_at) && token_retries.next().is_some() {
-                            continue;
-                        }
-                        if needs_new_connection(&status) {
-                            endpoint.disconnect(generation).await;
-                        }
-                        break classify(kind, &endpoint, &status, timeout);
-                    }
-                    Err(_) => {
-                        endpoint.disconnect(generation).await;
-                        break timeout_error(kind, &endpoint, timeout);
-                    }
-                }
-            };
-            Err(match error {
-                AttemptError::Final(error) => error,
-                AttemptError::Retryable { kind, cause, .. } => {
-                    let endpoint = endpoint.address().to_owned();
-                    ClientError::Unavailable {
-                        failures: vec![EndpointFailure {
-                            endpoint,
-                            kind,
-                            cause,
-                        }],
-                    }
-                }
-            })
-        })
-    }
-
     /// Takes the header of a response and remembers the leader that it names.
     pub(crate) fn take_header<T: HasHeader>(
         &self,
         endpoint: &Endpoint,
         response: &mut T,
     ) -> Result<ResponseHeader, ClientError> {
-        let header = response.take_header().ok_or_else(|| ClientError::Malformed {
-            endpoint: endpoint.address().to_owned(),
-            what: "the response has no header".into(),
-        })?;
+        let header = required_header(endpoint, response)?;
         if header.leader_id != 0 {
             self.inner
                 .pool
@@ -453,6 +385,17 @@ impl Client {
         self.sync_if_due();
         Ok(header)
     }
+}
+
+/// Takes the header of a response. Errors: it has none.
+pub(crate) fn required_header(
+    endpoint: &Endpoint,
+    response: &mut impl HasHeader,
+) -> Result<ResponseHeader, ClientError> {
+    response.take_header().ok_or_else(|| ClientError::Malformed {
+        endpoint: endpoint.address().to_owned(),
+        what: "the response has no header".into(),
+    })
 }
 
 /// Returns the error of an attempt that has failed before its request was sent, so that even a write can be

@@ -23,6 +23,9 @@ use crate::rpc::UnaryRequest;
 /// Minimum number of bytes that a connection must transfer within a timeout to extend it. Pings are smaller.
 const PROGRESS_BYTES_MIN: u64 = 1 << 10;
 
+/// Minimum age of a pipeline that is replaced after a failure. Many calls may fail at once.
+const PIPELINE_AGE_MIN: Duration = Duration::from_secs(1);
+
 /// A connection to one server, with the pipeline for puts, deletes and gets.
 pub(crate) struct Connection {
     pub(crate) channel: MemberChannel,
@@ -101,6 +104,12 @@ impl Connection {
     /// Makes later operations use a new pipeline. The old one stays open for its pending operations.
     pub(crate) fn replace_pipeline(&self) {
         *self.pipeline.lock() = None;
+    }
+
+    /// Replaces the pipeline of a member that hangs or has no leader. A balancer may then choose another one.
+    pub(crate) fn replace_failed_pipeline(&self) {
+        let mut pipeline = self.pipeline.lock();
+        pipeline.take_if(|(_, opened)| opened.elapsed() >= PIPELINE_AGE_MIN);
     }
 
     /// Waits for a call on this connection. Returns `None` after `timeout` without progress, or at

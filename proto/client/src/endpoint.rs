@@ -1,13 +1,16 @@
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use nezha_api::errors::cause_of;
+use nezha_api::etcd::AuthStatusRequest;
+use nezha_api::v1::AuthServiceMethods;
 use nezha_transport::{Dialer, MemberChannel};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::connection::Connection;
+use super::rpc::UnaryRequest;
 use super::{ClientError, ClientOptions, Credentials};
 
 /// Flow-control window of one stream, in bytes: a few scan chunks, or thirty values of 64 KiB.
@@ -26,6 +29,9 @@ const PENALTY_BASE: Duration = Duration::from_secs(1);
 /// Maximum number of doublings of [`PENALTY_BASE`].
 const PENALTY_DOUBLINGS_MAX: u32 = 4;
 
+/// The first call at an unverified address waits for the connect timeout divided by this.
+const UNVERIFIED_WAIT_DIVISOR: u32 = 20;
+
 /// A server address with at most one connection, which is opened on first use.
 pub(crate) struct Endpoint {
     /// `host:port`.
@@ -38,10 +44,17 @@ pub(crate) struct Endpoint {
     cluster_id: Arc<AtomicU64>,
     /// The member that has this address according to the cluster; 0 if unknown.
     node_id: AtomicU64,
+    /// The member that has served the last call; 0 if unknown, and after a failure.
+    responder: AtomicU64,
+    /// The address is from the caller, or has served a call. Other addresses are only advertised, and may be
+    /// valid only in the network of the members.
+    is_verified: AtomicBool,
+    is_identifying: AtomicBool,
+    connect_timeout: Duration,
     pipelined: bool,
     credentials: Option<Credentials>,
     /// Connecting is separate from sending, so that a caller knows whether its request was sent.
-    state: Mutex<ConnectionState>,
+    state: Arc<Mutex<ConnectionState>>,
     penalty: parking_lot::Mutex<Penalty>,
 }
 
@@ -51,12 +64,27 @@ struct Penalty {
     until: Option<Instant>,
 }
 
+impl Penalty {
+    fn extend(&mut self) {
+        let doublings = self.consecutive_failures.min(PENALTY_DOUBLINGS_MAX);
+        self.consecutive_failures += 1;
+        self.until = Some(Instant::now() + PENALTY_BASE * (1 << doublings));
+    }
+
+    fn is_active(&self) -> bool {
+        self.until.is_some_and(|until| until > Instant::now())
+    }
+}
+
 #[derive(Default)]
 struct ConnectionState {
     /// Number of the connection: a late error of an old connection must not close the new one.
     generation: u64,
     connection: Option<Arc<Connection>>,
     last_failure: Option<(Instant, String)>,
+    /// Delays the next replacement of a connection to another member. An address that several members
+    /// advertise, such as that of a balancer, never becomes right.
+    misdirected: Penalty,
 }
 
 impl Endpoint {
@@ -94,9 +122,13 @@ impl Endpoint {
             transferred,
             cluster_id,
             node_id: AtomicU64::new(0),
+            responder: AtomicU64::new(0),
+            is_verified: AtomicBool::new(false),
+            is_identifying: AtomicBool::new(false),
+            connect_timeout: options.connect_timeout,
             pipelined: options.pipelined,
             credentials: options.credentials.clone(),
-            state: Mutex::default(),
+            state: Arc::default(),
             penalty: parking_lot::Mutex::default(),
         })
     }
@@ -115,7 +147,8 @@ impl Endpoint {
     /// cluster.
     fn open_connection(&self, state: &mut ConnectionState) -> Option<(Arc<Connection>, u64)> {
         let channel = &state.connection.as_ref()?.channel;
-        if channel.is_misdirected(self.node_id.load(Ordering::Relaxed)) {
+        if channel.is_misdirected(self.node_id.load(Ordering::Relaxed)) && !state.misdirected.is_active() {
+            state.misdirected.extend();
             state.connection = None;
             // The id may be outdated, because a new member can take over an address. The next leader hint or
             // member list sets it again.
@@ -127,11 +160,17 @@ impl Endpoint {
     /// Returns the open connection, or opens one; also returns its generation.
     ///
     /// Concurrent callers share one attempt and its error.
-    pub(crate) async fn connect(&self, timeout: Duration) -> Result<(Arc<Connection>, u64), String> {
+    pub(crate) async fn connect(
+        self: &Arc<Self>,
+        timeout: Duration,
+    ) -> Result<(Arc<Connection>, u64), String> {
         if let Ok(mut state) = self.state.try_lock()
             && let Some(open) = self.open_connection(&mut state)
         {
             return Ok(open);
+        }
+        if !self.is_verified() {
+            return self.connect_in_background(timeout).await;
         }
         let requested_at = Instant::now();
         let waiting = async {
@@ -144,28 +183,90 @@ impl Endpoint {
             {
                 return Err(cause.clone());
             }
-            match self.dialer.connect(self.transport.clone()).await {
-                Ok(channel) => {
-                    let channel = MemberChannel::with_shared_cluster(channel, self.cluster_id.clone());
-                    let (transferred, user) = (self.transferred.clone(), self.credentials.clone());
-                    let connection = Arc::new(Connection::new(channel, transferred, self.pipelined, user));
-                    state.generation += 1;
-                    state.connection = Some(connection.clone());
-                    state.last_failure = None;
-                    Ok((connection, state.generation))
-                }
-                Err(error) => {
-                    let cause = cause_of(&error);
-                    state.last_failure = Some((Instant::now(), cause.clone()));
-                    Err(cause)
-                }
-            }
+            self.dial(&mut state).await
         };
         match tokio::time::timeout(timeout, waiting).await {
             Ok(result) => result,
             // The transport has the same timeout, and either of them may expire first.
             Err(elapsed) => Err(cause_of(&elapsed)),
         }
+    }
+
+    /// Starts to connect unless an attempt is running. Waits briefly, and only if no attempt has failed.
+    async fn connect_in_background(
+        self: &Arc<Self>,
+        timeout: Duration,
+    ) -> Result<(Arc<Connection>, u64), String> {
+        let pending = || Err("no connection to this advertised address yet".to_owned());
+        let Ok(mut state) = self.state.clone().try_lock_owned() else {
+            return pending();
+        };
+        if let Some(open) = self.open_connection(&mut state) {
+            return Ok(open);
+        }
+        let (this, last_failure) = (self.clone(), state.last_failure.clone());
+        let dialing = tokio::spawn(async move {
+            let open = this.dial(&mut state).await?;
+            this.penalty.lock().until = None;
+            Ok(open)
+        });
+        if let Some((_, cause)) = last_failure {
+            return Err(cause);
+        }
+        let wait = timeout.min(self.connect_timeout / UNVERIFIED_WAIT_DIVISOR);
+        match tokio::time::timeout(wait, dialing).await {
+            Ok(Ok(result)) => result,
+            _ => pending(),
+        }
+    }
+
+    /// Opens a connection within the connect timeout, and records the result in `state`.
+    async fn dial(&self, state: &mut ConnectionState) -> Result<(Arc<Connection>, u64), String> {
+        let dialed = self.dialer.connect(self.transport.clone()).await;
+        let channel = dialed
+            .map_err(|error| cause_of(&error))
+            .inspect_err(|cause| state.last_failure = Some((Instant::now(), cause.clone())))?;
+        let channel = MemberChannel::with_shared_cluster(channel, self.cluster_id.clone());
+        let (transferred, user) = (self.transferred.clone(), self.credentials.clone());
+        let connection = Arc::new(Connection::new(channel, transferred, self.pipelined, user));
+        state.generation += 1;
+        state.connection = Some(connection.clone());
+        state.last_failure = None;
+        Ok((connection, state.generation))
+    }
+
+    /// Finds out in the background which member responds at this address, unless that is known.
+    pub(crate) fn identify(self: &Arc<Self>) {
+        if self.responder() != 0 || self.is_identifying.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let (this, timeout) = (self.clone(), self.connect_timeout);
+        tokio::spawn(async move {
+            if let Ok((connection, _)) = this.connect(timeout).await {
+                // This call needs no login.
+                let request = UnaryRequest::new(AuthServiceMethods::AUTH_STATUS, AuthStatusRequest {});
+                let mut channel = connection.channel.clone();
+                channel.token = None;
+                if request.send(&channel, Some(timeout), None).await.is_ok() {
+                    this.responder.store(channel.responder(), Ordering::Relaxed);
+                }
+            }
+            this.is_identifying.store(false, Ordering::Relaxed);
+        });
+    }
+
+    /// Returns the member that responds at this address; 0 if it is unknown.
+    pub(crate) fn responder(&self) -> u64 {
+        self.responder.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn is_verified(&self) -> bool {
+        self.is_verified.load(Ordering::Relaxed)
+    }
+
+    /// Makes calls wait for a connection to this address.
+    pub(crate) fn set_verified(&self) {
+        self.is_verified.store(true, Ordering::Relaxed);
     }
 
     /// Drops the connection if it still has this generation; the next call opens a new one.
@@ -178,19 +279,20 @@ impl Endpoint {
 
     /// Lowers the priority of this endpoint for a while.
     pub(crate) fn penalize(&self) {
-        let mut penalty = self.penalty.lock();
-        let doublings = penalty.consecutive_failures.min(PENALTY_DOUBLINGS_MAX);
-        penalty.consecutive_failures += 1;
-        penalty.until = Some(Instant::now() + PENALTY_BASE * (1 << doublings));
+        self.penalty.lock().extend();
+        self.responder.store(0, Ordering::Relaxed);
     }
 
-    pub(crate) fn clear_penalty(&self) {
+    /// Records that a call on `connection` has succeeded.
+    pub(crate) fn record_success(&self, connection: &Connection) {
         *self.penalty.lock() = Penalty::default();
+        self.responder
+            .store(connection.channel.responder(), Ordering::Relaxed);
+        self.set_verified();
     }
 
     pub(crate) fn is_penalized(&self) -> bool {
-        let until = self.penalty.lock().until;
-        until.is_some_and(|until| until > Instant::now())
+        self.penalty.lock().is_active()
     }
 }
 

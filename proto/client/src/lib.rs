@@ -30,6 +30,8 @@
 //! - A client stays with the cluster that has served its first call. If a name leads to another member or
 //!   cluster, the client resolves it again. After `kvd recover`, which gives the cluster a new id, create a
 //!   new client.
+//! - The given endpoints are sufficient: they may be published ports, a port forward or a balancer. The
+//!   client also uses the addresses that the members advertise, if it can reach them.
 //! - Errors state the cause for each endpoint.
 #![forbid(unsafe_code)]
 
@@ -39,6 +41,7 @@ mod connection;
 mod endpoint;
 mod error;
 mod login;
+mod member_call;
 mod options;
 mod pipeline;
 mod pool;
@@ -65,6 +68,7 @@ pub use nezha_api::{errors, etcd, prefix_range, v1};
 pub use nezha_transport::{ConnectorOptions, Dialer, TlsConnector, TlsError};
 pub use options::ClientOptions;
 
+use member_call::Addressee;
 use parking_lot::Mutex;
 use pool::Pool;
 use tokio::time::Instant;
@@ -75,6 +79,7 @@ use write_ids::WriteIds;
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
+    addressee: Option<Arc<Addressee>>,
 }
 
 struct Inner {
@@ -108,6 +113,7 @@ impl Client {
                 write_ids: WriteIds::new(),
                 synced_at: Mutex::default(),
             }),
+            addressee: None,
         })
     }
 

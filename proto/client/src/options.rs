@@ -24,6 +24,9 @@ pub struct ClientOptions {
     /// `attempt_timeout`, the client asks other members for the outcome.
     pub attempt_timeout: Duration,
     /// Timeout of connecting. Default 2 s.
+    ///
+    /// One call waits a twentieth of this for a new advertised address. The client then connects in the
+    /// background, and uses the other endpoints.
     pub connect_timeout: Duration,
     /// Maximum delay before the second round of attempts; doubles up to `backoff_max`. The delay is random.
     /// Default 20 ms.

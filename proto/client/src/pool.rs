@@ -21,7 +21,9 @@ pub(crate) struct Pool {
 
 #[derive(Default)]
 struct Discovered {
-    /// Leader in the last response.
+    /// Id of the leader in the last response.
+    leader_id: Option<u64>,
+    /// Its advertised address.
     leader: Option<Arc<Endpoint>>,
     /// Endpoints that are not configured, by address.
     others: BTreeMap<String, Arc<Endpoint>>,
@@ -33,6 +35,7 @@ impl Pool {
         let cluster_id = Arc::<AtomicU64>::default();
         for address in endpoints {
             let endpoint = Endpoint::new(address, options, cluster_id.clone())?;
+            endpoint.set_verified();
             if configured
                 .iter()
                 .all(|known| known.address() != endpoint.address())
@@ -73,7 +76,11 @@ impl Pool {
             self.start.fetch_add(1, Ordering::Relaxed)
         };
         if follow_leader {
-            candidates.extend(self.discovered().leader.clone());
+            let discovered = self.discovered();
+            // The leader may have another address here than it advertises, such as a published port.
+            let leads = |endpoint: &&Arc<Endpoint>| Some(endpoint.responder()) == discovered.leader_id;
+            candidates.extend(self.configured.iter().find(leads).cloned());
+            candidates.extend(discovered.leader.clone());
         }
         let first = start % self.configured.len();
         candidates.extend(
@@ -97,8 +104,24 @@ impl Pool {
         self.cluster_id.load(Ordering::Relaxed) != 0
     }
 
+    /// Returns a verified endpoint for an address from the caller. An advertised address stays unverified for
+    /// other calls.
+    pub(crate) fn requested(
+        &self,
+        address: &str,
+        options: &ClientOptions,
+    ) -> Result<Arc<Endpoint>, ClientError> {
+        let known = self.get(address, options)?;
+        if known.is_verified() {
+            return Ok(known);
+        }
+        let endpoint = Endpoint::new(address, options, self.cluster_id.clone())?;
+        endpoint.set_verified();
+        Ok(Arc::new(endpoint))
+    }
+
     /// Returns the endpoint with this address, or creates one outside of the pool.
-    pub(crate) fn get(&self, address: &str, options: &ClientOptions) -> Result<Arc<Endpoint>, ClientError> {
+    fn get(&self, address: &str, options: &ClientOptions) -> Result<Arc<Endpoint>, ClientError> {
         let plain = strip_scheme(address);
         if let Some(known) = self.configured.iter().find(|known| known.address() == plain) {
             return Ok(known.clone());
@@ -114,6 +137,9 @@ impl Pool {
         let plain = strip_scheme(address);
         if plain.is_empty() {
             return;
+        }
+        if self.discovered().leader_id != Some(id) {
+            self.discovered.write().leader_id = Some(id);
         }
         if let Some(known) = &self.discovered().leader
             && known.address() == plain
@@ -156,8 +182,12 @@ impl Pool {
 
     /// Lowers the priority of an endpoint that failed, and forgets it as the leader.
     pub(crate) fn failed(&self, endpoint: &Endpoint) {
-        endpoint.penalize();
         self.forget_leader(endpoint);
+        endpoint.penalize();
+        if !endpoint.is_verified() {
+            // A configured endpoint may lead to the same member.
+            self.configured.iter().for_each(Endpoint::identify);
+        }
         let start = self.start.load(Ordering::Relaxed);
         if self.configured[start % self.configured.len()].address() == endpoint.address() {
             self.start.store(start.wrapping_add(1), Ordering::Relaxed);
@@ -167,6 +197,7 @@ impl Pool {
     /// Forgets the leader if it is `endpoint`.
     pub(crate) fn forget_leader(&self, endpoint: &Endpoint) {
         let mut discovered = self.discovered.write();
+        discovered.leader_id.take_if(|id| *id == endpoint.responder());
         if discovered
             .leader
             .as_ref()

@@ -37,6 +37,10 @@ pub(crate) enum AttemptError {
 }
 
 impl AttemptError {
+    pub(crate) fn is(&self, failure: FailureKind) -> bool {
+        matches!(self, AttemptError::Retryable { kind, .. } if *kind == failure)
+    }
+
     pub(crate) fn retryable(kind: FailureKind, cause: String) -> AttemptError {
         AttemptError::Retryable {
             kind,
@@ -66,6 +70,8 @@ pub(crate) fn classify(
                 kind: match reason {
                     Reason::NotLeader | Reason::NoLeader => FailureKind::NoLeader,
                     Reason::TimedOut => FailureKind::TimedOut,
+                    Reason::MemberUnreachable => FailureKind::Unreachable,
+                    Reason::WrongMember => FailureKind::WrongMember,
                     _ => FailureKind::NotServing,
                 },
                 cause: error.message,
@@ -105,6 +111,10 @@ pub(crate) fn classify(
             | Code::Unauthenticated
             | Code::DataLoss
     );
+    if refused && !endpoint.is_verified() {
+        // On this machine, an advertised address may belong to another program.
+        return AttemptError::retryable(FailureKind::WrongMember, describe_status(status));
+    }
     if refused {
         return AttemptError::Final(ClientError::Refused {
             endpoint: address(),

@@ -6,7 +6,7 @@ use futures::future::BoxFuture;
 use nezha_api::codec::{AnyCodec, AnyMessage, Decode, Method};
 use nezha_api::v1::WriteId;
 use nezha_api::{LARGE_REQUEST_BYTES, MESSAGE_BYTES_MAX, WRITE_ID_HEADER};
-use nezha_transport::MemberChannel;
+use nezha_transport::{CLUSTER_ID_HEADER, MemberChannel, TO_HEADER};
 use prost::Message;
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
@@ -41,6 +41,8 @@ pub(crate) struct UnaryRequest {
     path: &'static str,
     pub(crate) message: AnyMessage,
     decode: Decode,
+    /// The ids of the cluster and of the member that must serve it.
+    pub(crate) addressee: Option<(u64, u64)>,
 }
 
 impl UnaryRequest {
@@ -54,6 +56,7 @@ impl UnaryRequest {
             path: method.0,
             message: AnyMessage::new(request),
             decode: AnyMessage::decode::<A>,
+            addressee: None,
         }
     }
 
@@ -81,6 +84,12 @@ impl UnaryRequest {
             request
                 .metadata_mut()
                 .insert_bin(WRITE_ID_HEADER, MetadataValue::from_bytes(&id.encode_to_vec()));
+        }
+        if let Some((cluster_id, member_id)) = self.addressee {
+            request
+                .metadata_mut()
+                .insert(CLUSTER_ID_HEADER, cluster_id.into());
+            request.metadata_mut().insert(TO_HEADER, member_id.into());
         }
         let is_unlimited = UNLIMITED_PATHS.iter().any(|prefix| self.path.starts_with(prefix));
         // The log entry in a backup is larger than its request.

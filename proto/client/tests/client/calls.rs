@@ -88,6 +88,35 @@ async fn next_request_goes_to_the_leader_in_the_header() {
     assert_eq!((follower.puts(), leader.puts()), (1, 2));
 }
 
+/// Regression: calls waited for the connect timeout at an advertised address, again after each penalty.
+#[tokio::test]
+async fn a_silent_address_of_the_leader_does_not_stall_calls() {
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let named = silent.local_addr().unwrap().to_string();
+    let given = Server::with_put(respond(move |_, _| Ok(written(&named)))).await;
+    let client = client(&[&given.endpoint]);
+    let mut waited = Duration::ZERO;
+    for _ in 0..20 {
+        let started = Instant::now();
+        client.put("k", "v").await.unwrap();
+        waited += started.elapsed();
+        // Ends the penalty.
+        advance_clock(Duration::from_secs(30)).await;
+    }
+    assert!(waited < options().connect_timeout, "{waited:?}");
+}
+
+#[tokio::test]
+async fn another_program_at_the_address_of_the_leader_fails_no_call() {
+    let other = Server::with_put(respond(|_, _| Err(Status::unimplemented("")))).await;
+    let named = other.endpoint.clone();
+    let given = Server::with_put(respond(move |_, _| Ok(written(&named)))).await;
+    let client = client(&[&given.endpoint]);
+    while other.puts() == 0 {
+        client.put("k", "v").await.unwrap();
+    }
+}
+
 #[tokio::test]
 async fn retries_during_an_election() {
     let put = respond(|nth, _| {

@@ -1,0 +1,135 @@
+//! Calls about one member, such as its status. They have one attempt, at an endpoint of the caller.
+
+use std::sync::{Arc, OnceLock};
+
+use nezha_api::codec::Method;
+use nezha_api::v1::ResponseHeader;
+use prost::Message;
+use tokio::time::Instant;
+
+use super::call::{HasHeader, ResponseFuture, TOKEN_RETRIES_MAX, required_header};
+use super::retry::{AttemptError, CallKind, classify, needs_new_connection, timeout_error};
+use super::rpc::UnaryRequest;
+use super::{Client, ClientError, EndpointFailure};
+
+/// The member that serves these calls.
+#[derive(Default)]
+pub(crate) struct Addressee {
+    /// The ids of its cluster and of the member.
+    ids: OnceLock<(u64, u64)>,
+    /// Replaces the endpoint of each call.
+    via: Option<String>,
+}
+
+impl Client {
+    /// Returns a clone whose maintenance calls and backup reads are served only by this member. Another
+    /// member that receives such a call relays it, as of a version after 0.3.0.
+    ///
+    /// The clone sends these calls to `via` if it is set, instead of their `endpoint`.
+    pub fn for_member(&self, cluster_id: u64, member_id: u64, via: Option<String>) -> Client {
+        let ids = (cluster_id, member_id).into();
+        self.with_addressee(Addressee { ids, via })
+    }
+
+    /// Like [`Client::for_member`], for the member that serves the first of these calls. A sequence of calls
+    /// then stays with one member, also behind a balancer.
+    pub fn for_first_responder(&self) -> Client {
+        self.with_addressee(Addressee::default())
+    }
+
+    /// Returns the id of the member of such a clone, if it is known.
+    pub fn member_id(&self) -> Option<u64> {
+        let (_, member_id) = self.addressee.as_ref()?.ids.get()?;
+        Some(*member_id)
+    }
+
+    fn with_addressee(&self, addressee: Addressee) -> Client {
+        Client {
+            inner: self.inner.clone(),
+            addressee: Some(Arc::new(addressee)),
+        }
+    }
+
+    /// Sends a request about one member to its endpoint. Repeats it only after a new login.
+    pub(crate) async fn call_endpoint<
+        Q: Message + 'static,
+        A: Message + Default + Clone + HasHeader + 'static,
+    >(
+        &self,
+        address: &str,
+        kind: CallKind,
+        method: Method<Q, A>,
+        request: Q,
+    ) -> Result<(ResponseHeader, A), ClientError> {
+        let addressee = self.addressee.as_deref();
+        let via = addressee.and_then(|addressee| addressee.via.as_deref());
+        let mut request = UnaryRequest::new(method, request);
+        request.addressee = addressee.and_then(|addressee| addressee.ids.get().copied());
+        let (endpoint, response) = self
+            .call_any_endpoint(via.unwrap_or(address), kind, request)
+            .await?;
+        let mut response = response.downcast();
+        // The client ignores the leader in this header, because the endpoint may belong to any cluster.
+        let header = required_header(&endpoint, &mut response)?;
+        if let Some(addressee) = addressee {
+            let _ = addressee.ids.set((header.cluster_id, header.node_id));
+        }
+        self.sync_if_due();
+        Ok((header, response))
+    }
+
+    fn call_any_endpoint<'a>(
+        &'a self,
+        address: &'a str,
+        kind: CallKind,
+        request: UnaryRequest,
+    ) -> ResponseFuture<'a> {
+        Box::pin(async move {
+            let options = &self.inner.options;
+            let endpoint = self.inner.pool.requested(address, options)?;
+            let deadline = options.end_of(options.timeout);
+            let mut token_retries = 0..TOKEN_RETRIES_MAX;
+            let error = loop {
+                let remaining = deadline.saturating_duration_since(Instant::now());
+                let connecting = self.connect_and_log_in(&endpoint, remaining, remaining, deadline);
+                let (connection, generation) = match connecting.await {
+                    Ok(connected) => connected,
+                    Err(error) => break error,
+                };
+                let sent_at = Instant::now();
+                let timeout = deadline.saturating_duration_since(sent_at);
+                match tokio::time::timeout(timeout, request.send(&connection.channel, Some(timeout), None))
+                    .await
+                {
+                    Ok(Ok(response)) => return Ok((endpoint, response.into_inner())),
+                    Ok(Err(status)) => {
+                        if connection.expire_login(&status, sent_at) && token_retries.next().is_some() {
+                            continue;
+                        }
+                        if needs_new_connection(&status) {
+                            endpoint.disconnect(generation).await;
+                        }
+                        break classify(kind, &endpoint, &status, timeout);
+                    }
+                    Err(_) => {
+                        endpoint.disconnect(generation).await;
+                        break timeout_error(kind, &endpoint, timeout);
+                    }
+                }
+            };
+            Err(match error {
+                AttemptError::Final(error) => error,
+                AttemptError::Retryable { kind, cause, .. } => {
+                    let endpoint = endpoint.address().to_owned();
+                    ClientError::Unavailable {
+                        failures: vec![EndpointFailure {
+                            endpoint,
+                            kind,
+                            cause,
+                        }],
+                    }
+                }
+            })
+        })
+    }
+}
