@@ -181,7 +181,9 @@ def bugs(job):
 
 def containers(job):
     needs = [machine.DOCKER, machine.MOUNTS]
+    yield pytest("deploy/test_build.py", machine.GIT, after=(), slots=0)
     yield Task("tests/e2e/deploy/images.sh", needs, "images", locks=["cargo", "docker"])
+    yield pytest("deploy/test_ports.py", *needs, machine.NAMESPACES, after=["images"])
     yield pytest(f"deploy/test_containers.py -x {job.choose('', '--pick 3')}", *needs, after=["images", "tests"], slots=3)
 
 
@@ -216,12 +218,16 @@ def upgrade(job):
 
 def client(job):
     yield pytest("client/test_examples.py -k 'not golang'", after=PROGRAMS_AND_TESTS)
+    yield pytest("client/test_grpc.py", machine.GRPC_PYTHON)
+    yield pytest("client/test_proxies.py", machine.NGINX)
     yield pytest("client/test_crates.py", after=(), slots=0)
 
 
 def docs(job):
     yield guide("security", machine.ISOLATION)
-    # It calls `make run`.
+    # These call `make run`.
+    yield guide("readme", machine.GRPCURL, locks=["cargo"])
+    yield guide("grpc", machine.GRPCURL, machine.GRPC_PYTHON, machine.GRPC_PLUGINS, locks=["cargo"])
     yield guide("local", locks=["cargo"])
     yield guide("containers", machine.DOCKER, locks=["docker"])
 
@@ -294,8 +300,8 @@ PRODUCT = {
     "bugs": Section("planted bugs that the fault harness must find", bugs, shards=3),
     "etcd": Section("the etcd API, compared with a real etcd", etcd),
     "migration": Section("data of all releases; moves from etcd and back; etcd's tools", migration),
-    "client": Section("the examples of the clients; `cargo package` of the Rust client", client),
-    "docs": Section("the commands in the documentation", docs),
+    "client": Section("the examples of the clients; `cargo package` of the Rust client", client, "nginx grpc_python"),
+    "docs": Section("the commands in the documentation", docs, "grpcurl grpc_python grpc_plugins"),
     "containers": Section("the image, and faults on three nodes in Docker Compose", containers),
 }
 SYSTEMS = {

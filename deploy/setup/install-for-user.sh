@@ -49,6 +49,7 @@ for package in "${@:2}"; do
     libprotobuf-dev) ;;
     python3-pip) wrap python3 "$bin/python3" ;;
     etcd-client) wrap etcdctl "$bin/etcdctl" ;;
+    nginx) wrap nginx "$root/usr/sbin/nginx" ;;
     prometheus) wrap prometheus "$bin/prometheus" && wrap promtool "$bin/promtool" ;;
     *) wrap "$package" "$bin/$package" ;;
     esac

@@ -78,27 +78,38 @@ pub struct Comparer {
 /// A member that a tool calls. Its address may be wrong, or belong to several members.
 #[derive(Clone, Debug)]
 pub struct Addressee {
-    /// `None` accepts any cluster.
-    pub cluster_id: Option<u64>,
+    /// The ids of its cluster and of the member. With `None`, only its name is checked.
+    pub ids: Option<(u64, u64)>,
     /// Name of the member.
     pub name: String,
     /// Its client address.
     pub endpoint: String,
+    /// The endpoint that relays the calls, if they do not go to the client address.
+    pub via: Option<String>,
 }
 
 impl Addressee {
     /// Returns the `member` of the list that came with `header`.
     pub fn new(header: &ResponseHeader, member: &Member) -> Self {
         Self {
-            cluster_id: Some(header.cluster_id),
+            ids: Some((header.cluster_id, member.id)),
             name: member.name.clone(),
             endpoint: member.client_endpoint.clone(),
+            via: None,
+        }
+    }
+
+    /// Returns a clone of `client` whose maintenance calls go to this member.
+    pub fn client(&self, client: &Client) -> Client {
+        match self.ids {
+            Some((cluster_id, member_id)) => client.for_member(cluster_id, member_id, self.via.clone()),
+            None => client.clone(),
         }
     }
 
     /// Checks that a response with `header` and `name` is from this member. Errors: `WrongMember`.
     pub fn check(&self, header: &ResponseHeader, name: &str) -> Result<(), ClientError> {
-        let found = if self.cluster_id.is_some_and(|id| id != header.cluster_id) {
+        let found = if self.ids.is_some_and(|(id, _)| id != header.cluster_id) {
             "a member of another cluster"
         } else if name != self.name {
             name
@@ -130,18 +141,16 @@ impl Replicas for Comparer {
     const INDEX_TIMEOUT: Duration = Duration::from_secs(5);
 
     async fn applied_index(&self) -> u64 {
-        let requests = self
-            .members
-            .iter()
-            .map(|member| self.client.status(&member.endpoint));
-        let statuses = join_all(requests).await;
+        let status = async |member: &Addressee| member.client(&self.client).status(&member.endpoint).await;
+        let statuses = join_all(self.members.iter().map(status)).await;
         let applied = statuses.iter().flatten().map(|(_, status)| status.applied_index);
         applied.max().unwrap_or(0)
     }
 
     async fn hash_each(&self, request: HashRequest) -> Vec<HashResult> {
         let hash = async |member: &Addressee| {
-            let (header, hash) = self.hash_client.hash(&member.endpoint, request.clone()).await?;
+            let client = member.client(&self.hash_client);
+            let (header, hash) = client.hash(&member.endpoint, request.clone()).await?;
             member.check(&header, &hash.name).map(|()| hash)
         };
         join_all(self.members.iter().map(hash)).await

@@ -11,6 +11,10 @@ use super::problem::{Problem, ProblemKind};
 pub struct EndpointStatus {
     /// Client address.
     pub endpoint: String,
+    /// The member that was asked; `None` if only the endpoint is known.
+    pub member_id: Option<u64>,
+    /// The endpoint that has relayed the call.
+    pub via: Option<String>,
     /// The response, or why there is none.
     pub result: Result<(ResponseHeader, StatusResponse, ClockOffset), NoStatus>,
 }
@@ -50,6 +54,8 @@ pub struct MemberReport {
     pub name: String,
     /// Client address.
     pub endpoint: String,
+    /// The endpoint that has relayed its response; `None` if it has responded at its client address.
+    pub via: Option<String>,
     /// Whether it has responded.
     pub reachable: bool,
     /// Its role in Raft, `read-replica`, `unstarted`, `waiting` or `unreachable`.
@@ -99,12 +105,13 @@ impl Report {
                 let result = Err(NoStatus::Failed(
                     "another member has the same client address".into(),
                 ));
-                let status = EndpointStatus { endpoint, result };
-                reports.push(MemberReport::new(
-                    status,
-                    std::slice::from_ref(member),
-                    cluster_id,
-                ));
+                let status = EndpointStatus {
+                    endpoint,
+                    member_id: Some(member.id),
+                    via: None,
+                    result,
+                };
+                reports.push(MemberReport::new(status, members, cluster_id));
             }
         }
         reports.sort_by_key(|report| (report.id == 0, report.id));
@@ -281,12 +288,14 @@ impl Report {
 }
 
 impl MemberReport {
-    fn new(
-        EndpointStatus { endpoint, result }: EndpointStatus,
-        members: &[Member],
-        cluster: Option<u64>,
-    ) -> Self {
+    fn new(status: EndpointStatus, members: &[Member], cluster: Option<u64>) -> Self {
         use ProblemKind::*;
+        let EndpointStatus {
+            endpoint,
+            member_id,
+            via,
+            result,
+        } = status;
         let (header, status, clock) = match result {
             Ok(response) => response,
             Err(cause) => {
@@ -294,7 +303,7 @@ impl MemberReport {
                     NoStatus::Failed(cause) => ("unreachable", Unreachable, cause),
                     NoStatus::Waiting(cause) => ("waiting", Waiting, cause),
                 };
-                let member = members.iter().find(|member| member.client_endpoint == endpoint);
+                let member = members.iter().find(|member| Some(member.id) == member_id);
                 return MemberReport {
                     id: member.map_or(0, |member| member.id),
                     name: member.map_or_else(|| "?".into(), |member| member.name.clone()),
@@ -342,6 +351,7 @@ impl MemberReport {
             id: header.node_id,
             name: status.name.clone(),
             endpoint,
+            via,
             reachable: true,
             role: match status.role() {
                 _ if member.is_some_and(|member| member.read_replica) => "read-replica",

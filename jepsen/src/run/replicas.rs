@@ -44,7 +44,8 @@ pub async fn compare(members: &[(String, String)]) -> Result<ReplicaVerdict> {
         hash_client: client.clone(),
         client,
         members: Vec::from_iter(members.iter().cloned().map(|(name, endpoint)| Addressee {
-            cluster_id: None,
+            ids: None,
+            via: None,
             name,
             endpoint,
         })),

@@ -40,6 +40,8 @@ fn report(change: Change) -> Report {
             });
         EndpointStatus {
             endpoint: member.client_endpoint.clone(),
+            member_id: Some(member.id),
+            via: None,
             result: response.ok_or(NoStatus::Failed("refused".into())),
         }
     });

@@ -230,7 +230,7 @@ fn a_new_member_calls_the_address_that_the_operator_has_set() {
 }
 
 #[test]
-fn tools_notice_that_another_member_responds() {
+fn tools_notice_a_stopped_member_whose_address_leads_to_another_one() {
     let cluster = Cluster::new(3);
     let option = format!("--advertise-client={}", cluster.nodes[0].client);
     let mut cluster = cluster.with_options(&[&option]).start_and_serve();
@@ -250,7 +250,7 @@ fn tools_notice_that_another_member_responds() {
     for command in [&["check", "replicas"][..], &["health", "--cluster"], &["clients"]] {
         let (code, output, error) = cluster.nodes[0].kvctl(command);
         assert!(
-            code != 0 && format!("{output}{error}").contains("n1 has responded instead of n3"),
+            code != 0 && format!("{output}{error}").contains("n1 cannot reach n3"),
             "{output}{error}"
         );
     }

@@ -56,12 +56,8 @@ struct ConnectionRow {
 /// Runs the command.
 pub async fn run(context: &Context, _: ClientsArgs) -> Result<(), CliError> {
     let client = &context.client;
-    let (header, members) = members(client, &context.endpoints).await?;
-    let measured = join_all(
-        members
-            .iter()
-            .map(|member| measure(client, Addressee::new(&header, member))),
-    );
+    let (members, routes) = members(context, client).await?;
+    let measured = join_all(routes.into_iter().map(|member| measure(client, member)));
     let (mut rows, mut failure) = (Vec::new(), None);
     for (member, measured) in members.iter().zip(measured.await) {
         match measured {
@@ -84,6 +80,7 @@ async fn measure(
     client: &Client,
     member: Addressee,
 ) -> Result<(ClientsResponse, ClientsResponse), ClientError> {
+    let client = member.client(client);
     let (header, status) = client.status(&member.endpoint).await?;
     member.check(&header, &status.name)?;
     let before = client.clients(&member.endpoint).await?;

@@ -1,14 +1,75 @@
-//! Output of the commands that send one request to each endpoint.
+//! Runs the commands that act on each endpoint, or on each member, and prints their outcomes.
 
+use clap::Args;
 use futures::future::join_all;
-use nezha_client::ClientError;
+use nezha_client::{Client, ClientError};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::members::members;
 use crate::args::Format;
 use crate::context::Context;
 use crate::error::{CliError, cause};
 use crate::output::{format_table, print, print_json_list, print_line};
+
+/// Number of calls that look for a second member behind an endpoint.
+const BALANCER_PROBES: usize = 2;
+
+/// The members on which a command acts.
+#[derive(Debug, Args)]
+pub struct Scope {
+    /// Act on all members, and not only on --endpoints
+    #[arg(long)]
+    cluster: bool,
+}
+
+impl Scope {
+    /// Runs `call` for all endpoints or members at once, and returns each endpoint with its result. `call`
+    /// receives a clone of `client` that stays with one member.
+    pub async fn call_each<T>(
+        &self,
+        context: &Context,
+        client: &Client,
+        call: impl AsyncFn(&Client, &str) -> T,
+    ) -> Result<Vec<(String, T)>, ClientError> {
+        if self.cluster {
+            let (_, routes) = members(context, client).await?;
+            let calls = routes.into_iter().map(async |member| {
+                let result = call(&member.client(client), &member.endpoint).await;
+                (member.endpoint, result)
+            });
+            return Ok(join_all(calls).await);
+        }
+        let calls = context.endpoints.iter().map(async |endpoint| {
+            let member = client.for_first_responder();
+            let result = call(&member, endpoint).await;
+            if let Some(id) = member.member_id() {
+                report_balancer(client, endpoint, id).await;
+            }
+            (endpoint.clone(), result)
+        });
+        Ok(join_all(calls).await)
+    }
+}
+
+/// Prints a hint if `endpoint` also leads to other members than `id`. Otherwise `gc resume` could miss the
+/// member of `gc pause` unnoticed.
+async fn report_balancer(client: &Client, endpoint: &str, id: u64) {
+    for _ in 0..BALANCER_PROBES {
+        let Ok((header, members)) = client.member_list_from(endpoint).await else {
+            return;
+        };
+        if header.node_id != id
+            && let Some(member) = members.iter().find(|member| member.id == id)
+        {
+            let name = &member.name;
+            nezha_support::errln!(
+                "{endpoint} leads to several members, and only {name} was called; add --cluster for all"
+            );
+            return;
+        }
+    }
+}
 
 /// The outcome of a command on one endpoint.
 pub struct Outcome {
@@ -42,10 +103,9 @@ struct OutcomeJson<'a> {
     error: Option<&'a str>,
 }
 
-/// Runs `call` for all endpoints at once, and prints the outcomes. Returns the first error.
-pub async fn print_each(context: &Context, call: impl AsyncFn(&str) -> Outcome) -> Result<(), CliError> {
-    let outcomes = join_all(context.endpoints.iter().map(|endpoint| call(endpoint))).await;
-    let each = context.endpoints.iter().zip(&outcomes);
+/// Prints the outcome of each endpoint. Returns the first error.
+pub fn print_each(context: &Context, outcomes: Vec<(String, Outcome)>) -> Result<(), CliError> {
+    let each = outcomes.iter();
     let format = context.plain_format();
     match format {
         Format::Json | Format::Jsonl => {
@@ -72,6 +132,6 @@ pub async fn print_each(context: &Context, call: impl AsyncFn(&str) -> Outcome) 
             }
         }
     }
-    let first_error = outcomes.into_iter().find_map(|outcome| outcome.error);
+    let first_error = outcomes.into_iter().find_map(|(_, outcome)| outcome.error);
     first_error.map_or(Ok(()), |error| Err(CliError::Reported(error.exit())))
 }

@@ -3,7 +3,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use futures::future::try_join_all;
 use nezha_api::errors::Reason;
-use nezha_client::strip_scheme;
+use nezha_client::{Client, strip_scheme};
 use nezha_status::replicas::Addressee;
 use serde::Serialize;
 use tonic::transport::Endpoint;
@@ -29,7 +29,8 @@ leader accepts writes and the member has disk space for puts.
 If authentication is on, any user can run it; without a user, it works like --service.
 Exits with 0 if all endpoints are healthy, 6 if not, 3 if --cluster cannot get the list of members,
 14 if the login fails.
-JSON keys: endpoint, healthy, took_ms, error, warning (why writes wait). jsonl prints one endpoint per line.";
+JSON keys: endpoint, healthy, took_ms, error, warning (why writes wait), via (the endpoint that has relayed
+the check). jsonl prints one endpoint per line.";
 
 /// Key of the read; it need not exist.
 const KEY: &str = "health";
@@ -49,6 +50,9 @@ pub struct HealthArgs {
 #[derive(Serialize)]
 struct EndpointHealth {
     endpoint: String,
+    /// The endpoint that has relayed the check.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    via: Option<String>,
     healthy: bool,
     took_ms: f64,
     error: Option<String>,
@@ -63,12 +67,12 @@ struct EndpointHealth {
 /// Checks each endpoint and prints the result.
 pub async fn run(context: &Context, args: HealthArgs) -> Result<(), CliError> {
     let results = if args.cluster {
-        let (header, members) = members(&context.client, &context.endpoints).await?;
-        let members = members.iter().map(|member| Addressee::new(&header, member));
+        let members = members(context, &context.client).await?.1.into_iter();
         try_join_all(members.map(|member| check_member(context, member, args.service))).await?
     } else {
         let endpoints = context.endpoints.iter().cloned();
-        try_join_all(endpoints.map(|endpoint| check(context, endpoint, args.service))).await?
+        try_join_all(endpoints.map(|endpoint| check(context, &context.client, endpoint, args.service)))
+            .await?
     };
     match context.plain_format() {
         format @ (Format::Json | Format::Jsonl) => print_json_list(format, &results)?,
@@ -87,11 +91,15 @@ async fn check_member(
     member: Addressee,
     service: bool,
 ) -> Result<EndpointHealth, CliError> {
+    let client = member.client(&context.client);
+    // Members do not relay the health service.
+    let service = service && member.via.is_none();
     let (health, status) = tokio::join!(
-        check(context, member.endpoint.clone(), service),
-        context.client.status(&member.endpoint)
+        check(context, &client, member.endpoint.clone(), service),
+        client.status(&member.endpoint)
     );
     let mut health = health?;
+    health.via.clone_from(&member.via);
     if health.healthy
         && let Err(error) = status.and_then(|(header, status)| member.check(&header, &status.name))
     {
@@ -100,11 +108,16 @@ async fn check_member(
     Ok(health)
 }
 
-async fn check(context: &Context, endpoint: String, service: bool) -> Result<EndpointHealth, CliError> {
+async fn check(
+    context: &Context,
+    client: &Client,
+    endpoint: String,
+    service: bool,
+) -> Result<EndpointHealth, CliError> {
     if service {
         return Ok(check_service(context, endpoint).await);
     }
-    let (client, start) = (&context.client, Instant::now());
+    let start = Instant::now();
     let read = client.check_linearizable_read(&endpoint, KEY).await;
     let (took_ms, has_read) = (millis(start.elapsed()), read.is_ok());
     let status = match read.map_err(|error| (error.reason(), error)) {
@@ -130,6 +143,7 @@ async fn check(context: &Context, endpoint: String, service: bool) -> Result<End
         healthy: error.is_none(),
         took_ms,
         error,
+        via: None,
         warning,
         check: "a linearizable read",
     })
@@ -144,6 +158,7 @@ async fn check_service(context: &Context, endpoint: String) -> EndpointHealth {
         healthy: error.is_none(),
         took_ms: millis(start.elapsed()),
         error,
+        via: None,
         warning: None,
         check: "the health service",
     }
@@ -175,6 +190,10 @@ fn millis(duration: Duration) -> f64 {
 }
 
 fn text(results: &[EndpointHealth]) -> String {
+    let label = |result: &EndpointHealth| match &result.via {
+        Some(via) => format!("the member with the address {} (through {via})", result.endpoint),
+        None => result.endpoint.clone(),
+    };
     let line = |result: &EndpointHealth| match &result.error {
         None => {
             let warning = result
@@ -183,13 +202,13 @@ fn text(results: &[EndpointHealth]) -> String {
                 .map(|warning| format!("; writes wait: {warning}"));
             format!(
                 "{} is healthy: {} took {} ms{}\n",
-                result.endpoint,
+                label(result),
                 result.check,
                 result.took_ms,
                 warning.collect::<String>()
             )
         }
-        Some(error) => format!("{} is unhealthy: {error}\n", result.endpoint),
+        Some(error) => format!("{} is unhealthy: {error}\n", label(result)),
     };
     results.iter().map(line).collect()
 }

@@ -1,6 +1,7 @@
 use clap::Args;
+use nezha_client::Client;
 
-use super::each_endpoint::{Outcome, print_each};
+use super::each_endpoint::{Outcome, Scope, print_each};
 use crate::context::Context;
 use crate::error::CliError;
 
@@ -22,14 +23,17 @@ pub struct LogLevelArgs {
     /// New level: error, warn, info, debug, trace, target=level,..., or `default` [if absent, only show the
     /// level]
     level: Option<String>,
+    #[command(flatten)]
+    scope: Scope,
 }
 
 /// Runs the command.
 pub async fn run(context: &Context, args: LogLevelArgs) -> Result<(), CliError> {
     let level = args.level.unwrap_or_default();
-    let set = async |endpoint: &str| {
-        let level = context.client.log_level(endpoint, &level).await;
+    let set = async |client: &Client, endpoint: &str| {
+        let level = client.log_level(endpoint, &level).await;
         Outcome::of("level", level, String::clone)
     };
-    print_each(context, set).await
+    let outcomes = args.scope.call_each(context, &context.client, set).await?;
+    print_each(context, outcomes)
 }

@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use nezha_api::v1::{Member, MemberAddRequest, ResponseHeader};
+use nezha_api::v1::{Member, MemberAddRequest};
 use nezha_client::MemberRef;
 use serde::Serialize;
 
@@ -267,13 +267,13 @@ async fn wait_until_caught_up(context: &Context, member: &Member) -> Result<(), 
     let bar = progress_bar(context, &member.name);
     let mut printed = None;
     loop {
-        let (header, members) = context.client.member_list().await?;
+        let (_, members) = context.client.member_list().await?;
         let Some(now) = members.iter().find(|other| other.id == member.id) else {
             bar.finish_and_clear();
             nezha_support::errln!("{} was removed before it had caught up", member.name);
             return Err(CliError::Reported(Exit::Refused));
         };
-        let last = last_log_index(context, &header).await.max(now.matched_index);
+        let last = members.iter().map(|other| other.matched_index).max().unwrap_or(0);
         bar.set_length(last);
         bar.set_position(now.matched_index);
         let lag = last - now.matched_index;
@@ -286,14 +286,6 @@ async fn wait_until_caught_up(context: &Context, member: &Member) -> Result<(), 
             nezha_support::errln!("{}: {} of {last} log entries", member.name, now.matched_index);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Returns the last log index of the leader; 0 if it does not respond.
-async fn last_log_index(context: &Context, header: &ResponseHeader) -> u64 {
-    match context.client.status(&header.leader_endpoint).await {
-        Ok((_, status)) => status.last_log_index,
-        Err(_) => 0,
     }
 }
 

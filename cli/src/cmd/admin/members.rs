@@ -1,40 +1,154 @@
-//! Finds the members that a command calls one by one.
+//! Finds the members that a command calls one by one, and a route to each of them.
+//!
+//! The address that a member advertises may be unreachable from here, or may lead to another member or
+//! cluster. One of --endpoints then relays the calls.
 
+use std::time::Duration;
+
+use futures::StreamExt;
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
 use nezha_api::v1::{Member, ResponseHeader};
-use nezha_client::{Client, ClientError};
+use nezha_client::{Client, ClientError, EndpointFailure, FailureKind};
+use nezha_status::replicas::Addressee;
+use nezha_support::errln;
+use tokio::time::{sleep, timeout};
 
-/// Returns the started members, from the list of the endpoint that has applied most, and the header of its
-/// response. Endpoints that responded keep their address; the others have the one in the list. Needs no
-/// leader.
-pub async fn members(
-    client: &Client,
-    endpoints: &[String],
-) -> Result<(ResponseHeader, Vec<Member>), ClientError> {
-    let responses = join_all(endpoints.iter().map(|endpoint| client.member_list_from(endpoint))).await;
-    let mut lists = Vec::new();
-    let mut first_error = None;
-    for (endpoint, response) in endpoints.iter().zip(responses) {
-        match response {
-            Ok((header, members)) => lists.push((endpoint, header, members)),
-            Err(error) => first_error = first_error.or(Some(error)),
+use crate::context::Context;
+
+/// Timeout for one member, which then counts as unreachable.
+pub const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Delay after which the next route is tried, too.
+const NEXT_ROUTE_DELAY: Duration = Duration::from_millis(300);
+/// Number of relayed attempts. They may use the same endpoint, because a balancer may choose a hung member.
+const RELAYED_ATTEMPTS: usize = 3;
+
+/// The members of a cluster.
+#[derive(Default)]
+pub struct MemberList {
+    pub members: Vec<Member>,
+    header: ResponseHeader,
+    /// The endpoints of this cluster that have responded, with the ids of their members.
+    responders: Vec<(String, u64)>,
+}
+
+impl MemberList {
+    /// Returns the list of the endpoint that has applied most. Needs no leader.
+    pub async fn fetch(client: &Client, endpoints: &[String]) -> Result<MemberList, ClientError> {
+        let responses = join_all(endpoints.iter().map(|endpoint| client.member_list_from(endpoint))).await;
+        let lists = responses.iter().flatten();
+        let newest = lists.max_by_key(|(header, _)| (header.term, header.revision));
+        let Some((header, members)) = newest.cloned() else {
+            let first_error = responses.into_iter().find_map(Result::err);
+            return Err(first_error.unwrap_or(ClientError::Unavailable { failures: Vec::new() }));
+        };
+        let mut responders = Vec::new();
+        for (endpoint, response) in endpoints.iter().zip(responses) {
+            if let Ok((responder, _)) = response
+                && responder.cluster_id == header.cluster_id
+            {
+                responders.push((endpoint.clone(), responder.node_id));
+            }
         }
+        Ok(MemberList {
+            members,
+            header,
+            responders,
+        })
     }
-    let newest = lists
-        .iter()
-        .max_by_key(|(_, header, _)| (header.term, header.revision));
-    let Some((_, newest, members)) = newest else {
-        return Err(first_error.unwrap_or(ClientError::Unavailable { failures: Vec::new() }));
-    };
-    let is = |header: &ResponseHeader, id| (header.cluster_id, header.node_id) == (newest.cluster_id, id);
-    let replica = |member: &Member| {
-        let responded = lists.iter().find(|(_, header, _)| is(header, member.id));
-        let endpoint = responded.map_or(&member.client_endpoint, |(endpoint, ..)| endpoint);
-        Member {
-            client_endpoint: endpoint.clone(),
-            ..member.clone()
+
+    /// Returns the members that have started at least once.
+    pub fn started(&self) -> impl Iterator<Item = &Member> {
+        self.members.iter().filter(|member| !member.is_unstarted())
+    }
+
+    /// Sends `call` to the advertised address of `member`, and then through the endpoints. Returns the first
+    /// route that succeeds, or else the one whose error explains most.
+    pub async fn reach<T>(
+        &self,
+        member: &Member,
+        call: impl AsyncFn(&Addressee) -> Result<T, ClientError>,
+    ) -> (Addressee, Result<T, ClientError>) {
+        let attempt = async |via: Option<String>| {
+            let mut route = Addressee::new(&self.header, member);
+            route.via = via.filter(|via| *via != route.endpoint);
+            let result = call(&route).await;
+            (route, result)
+        };
+        let mut relays = self.responders.iter().cycle().take(RELAYED_ATTEMPTS);
+        let mut running = FuturesUnordered::from_iter([attempt(None)]);
+        let mut failures = Vec::new();
+        while !running.is_empty() {
+            tokio::select! {
+                Some((route, result)) = running.next() => match result {
+                    Ok(response) => return (route, Ok(response)),
+                    Err(error) => failures.push((route, error)),
+                },
+                () = sleep(NEXT_ROUTE_DELAY) => {}
+            }
+            if let Some((endpoint, _)) = relays.next() {
+                running.push(attempt(Some(endpoint.clone())));
+            }
         }
-    };
-    let started = members.iter().filter(|member| !member.is_unstarted());
-    Ok((newest.clone(), started.map(replica).collect()))
+        let best = failures
+            .into_iter()
+            .min_by_key(|(route, error)| error_rank(route, error));
+        let (route, error) = best.expect("the first attempt has failed");
+        (route, Err(error))
+    }
+
+    /// Returns the route for the calls to `member`. Each attempt takes at most `time_max`.
+    async fn route(&self, client: &Client, member: &Member, time_max: Duration) -> Addressee {
+        if let Some((endpoint, _)) = self.responders.iter().find(|(_, id)| *id == member.id) {
+            return Addressee {
+                endpoint: endpoint.clone(),
+                ..Addressee::new(&self.header, member)
+            };
+        }
+        let probe = async |route: &Addressee| {
+            let response = timeout(time_max, route.client(client).status(&route.endpoint)).await;
+            let (header, status) =
+                response.map_err(|_| ClientError::Unavailable { failures: Vec::new() })??;
+            route.check(&header, &status.name)
+        };
+        let (route, result) = self.reach(member, probe).await;
+        if result.is_err() {
+            errln!(
+                "no status from {}; start it, or add an address that leads to it to --endpoints",
+                member.name
+            );
+        }
+        route
+    }
+}
+
+/// Whether an endpoint has failed in this way.
+pub fn has_failure(error: &ClientError, kind: FailureKind) -> bool {
+    let is_kind = |failure: &EndpointFailure| failure.kind == kind;
+    matches!(error, ClientError::Unavailable { failures } if failures.iter().any(is_kind))
+}
+
+/// Returns a lower number for an error that explains more about the member.
+fn error_rank(route: &Addressee, error: &ClientError) -> u8 {
+    let is_wrong_member =
+        matches!(error, ClientError::WrongMember { .. }) || has_failure(error, FailureKind::WrongMember);
+    match route.via {
+        _ if has_failure(error, FailureKind::NotServing) => 0,
+        Some(_) if !is_wrong_member => 1,
+        None => 2,
+        // Members of 0.3.0 do not relay.
+        Some(_) => 3,
+    }
+}
+
+/// Returns the started members, and the route to each of them in the same order.
+pub async fn members(
+    context: &Context,
+    client: &Client,
+) -> Result<(Vec<Member>, Vec<Addressee>), ClientError> {
+    let list = MemberList::fetch(client, &context.endpoints).await?;
+    // A hung member must leave time for the calls to the others.
+    let time_max = MEMBER_TIMEOUT.min(context.time_left(context.timeout) / 3);
+    let routes = join_all(list.started().map(|member| list.route(client, member, time_max))).await;
+    Ok((list.started().cloned().collect(), routes))
 }

@@ -12,3 +12,4 @@ mod members;
 pub mod purge;
 pub mod scrub;
 pub mod status;
+mod statuses;

@@ -1,6 +1,7 @@
 use clap::Args;
+use nezha_client::Client;
 
-use super::each_endpoint::{Outcome, print_each};
+use super::each_endpoint::{Outcome, Scope, print_each};
 use crate::context::Context;
 use crate::error::CliError;
 
@@ -20,13 +21,16 @@ pub struct PurgeArgs {
     /// Last log index to purge [default: the last flushed index]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     index: Option<u64>,
+    #[command(flatten)]
+    scope: Scope,
 }
 
 /// Purges the log of each endpoint.
 pub async fn run(context: &Context, args: PurgeArgs) -> Result<(), CliError> {
-    let purge = async |endpoint: &str| {
-        let purged = context.client.purge(endpoint, args.index.unwrap_or(0)).await;
+    let purge = async |client: &Client, endpoint: &str| {
+        let purged = client.purge(endpoint, args.index.unwrap_or(0)).await;
         Outcome::of("purged_index", purged, |index| format!("purged up to {index}"))
     };
-    print_each(context, purge).await
+    let outcomes = args.scope.call_each(context, &context.client, purge).await?;
+    print_each(context, outcomes)
 }

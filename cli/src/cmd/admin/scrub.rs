@@ -1,15 +1,14 @@
 //! `kvctl scrub`
 
-use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use indicatif::ProgressBar;
-use nezha_client::ClientError;
+use nezha_client::{Client, ClientError};
 use nezha_status::corruption;
 use serde_json::json;
 
-use super::each_endpoint::{Outcome, print_each};
+use super::each_endpoint::{Outcome, Scope, print_each};
 use crate::context::Context;
 use crate::error::{CliError, Exit};
 use crate::output::{format_bytes, progress_bar};
@@ -36,37 +35,39 @@ pub struct ScrubArgs {
     /// Only start the scrub; `kvctl status` shows corrupt files
     #[arg(long)]
     no_wait: bool,
+    #[command(flatten)]
+    scope: Scope,
 }
 
 /// Scrubs all endpoints at once.
 pub async fn run(context: &Context, args: ScrubArgs) -> Result<(), CliError> {
-    // The bar disappears with its last clone, before the results are printed.
     let bar = progress_bar(context, "verified {bytes} of about {total_bytes}", 0);
-    let bars = RefCell::new(vec![bar; context.endpoints.len()]);
-    let scrub = async |endpoint: &str| {
-        let bar = bars.borrow_mut().pop().expect("one for each endpoint");
-        let outcome = match context.client.scrub(endpoint).await {
-            Ok(number) if !args.no_wait => wait(context, endpoint, number, &bar).await,
+    let scrub = async |client: &Client, endpoint: &str| {
+        let outcome = match client.scrub(endpoint).await {
+            Ok(number) if !args.no_wait => wait(context, client, endpoint, number, &bar).await,
             started => started.map(|_| Outcome::of("outcome", Ok("requested"), ToString::to_string)),
         };
         outcome.unwrap_or_else(|error| Outcome::of("outcome", Err(error), String::clone))
     };
-    print_each(context, scrub).await
+    let outcomes = args.scope.call_each(context, &context.client, scrub).await?;
+    bar.finish_and_clear();
+    print_each(context, outcomes)
 }
 
 /// Waits for the end of scrub `number`, and then for the repairs.
 async fn wait(
     context: &Context,
+    client: &Client,
     endpoint: &str,
     number: u64,
     bar: &ProgressBar,
 ) -> Result<Outcome, ClientError> {
     context.progress.set("the scrub continues");
-    bar.inc_length(context.client.status(endpoint).await?.1.disk_bytes);
+    bar.inc_length(client.status(endpoint).await?.1.disk_bytes);
     let (mut shown, mut ended) = (0, None);
     let (scrub, corrupt) = loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let (_, status) = context.client.status(endpoint).await?;
+        let (_, status) = client.status(endpoint).await?;
         let (scrub, corrupt) = (status.scrub.unwrap_or_default(), status.corrupt_files);
         bar.set_position(bar.position().saturating_sub(shown) + scrub.verified_bytes);
         shown = scrub.verified_bytes;

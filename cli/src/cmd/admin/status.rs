@@ -1,16 +1,14 @@
-use std::time::{Duration, SystemTime};
-
 use clap::Args;
-use futures::future::join_all;
-use nezha_api::v1::{Member, ResponseHeader, StatusResponse};
-use nezha_client::{Client, ClientError, FailureKind};
-use nezha_status::{ClockOffset, EndpointStatus, MemberReport, NoStatus, ProblemKind, Report};
+use nezha_api::v1::StatusResponse;
+use nezha_status::{MemberReport, ProblemKind, Report};
 use serde_json::{Value, json};
 
+use super::statuses::fetch_report;
 use crate::args::Format;
 use crate::context::Context;
-use crate::error::{CliError, Exit, cause, check_access};
+use crate::error::{CliError, Exit};
 use crate::output::{cluster_id, format_bytes, format_table, print, print_json, print_json_list};
+use crate::terminal::wrap;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -36,43 +34,19 @@ feature_level_max (of
 this member), clock_difference_ms (null unless the clock differs), errors, warnings. index_hit_rate is the \
 share of reads
 that found their key in the index cache.
+The key via is null, or the endpoint that has relayed the status of a member whose client address has not
+responded.
 The list problems has the keys kind, member (null for the whole cluster), text and advice.
 jsonl prints one member per line.";
-
-/// Timeout for one member, which then counts as unreachable.
-const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Arguments of `kvctl status`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub struct StatusArgs {}
 
-/// An endpoint and its response.
-type Fetched = (
-    String,
-    Result<(ResponseHeader, StatusResponse, ClockOffset), ClientError>,
-);
-
 /// Requests the status of all members and prints it.
 pub async fn run(context: &Context, _args: StatusArgs) -> Result<(), CliError> {
-    // The second half is for members that only the others know.
-    let client = context.client_with_timeout((context.timeout / 2).min(MEMBER_TIMEOUT))?;
-    let (members, statuses) = fetch(&client, &context.endpoints).await;
-    check_access(statuses.iter().map(|(_, result)| result))?;
-    let statuses = statuses.into_iter().map(|(endpoint, result)| EndpointStatus {
-        endpoint,
-        result: result.map_err(|error| match &error {
-            ClientError::Unavailable { failures }
-                if failures
-                    .iter()
-                    .any(|failure| failure.kind == FailureKind::NotServing) =>
-            {
-                NoStatus::Waiting(cause(&error))
-            }
-            _ => NoStatus::Failed(cause(&error)),
-        }),
-    });
-    let report = Report::new(&members, statuses.collect());
+    let report = fetch_report(context).await?;
     let format = context.table_format();
     match format {
         Format::Json => print_json(format, &report_json(&report))?,
@@ -89,47 +63,6 @@ pub async fn run(context: &Context, _args: StatusArgs) -> Result<(), CliError> {
     } else {
         Err(CliError::Reported(Exit::Unhealthy))
     }
-}
-
-/// Requests the status of `endpoints` and of all other members that they know.
-async fn fetch(client: &Client, endpoints: &[String]) -> (Vec<Member>, Vec<Fetched>) {
-    let lists = join_all(endpoints.iter().map(|endpoint| client.member_list_from(endpoint)));
-    let (lists, mut statuses) = tokio::join!(lists, fetch_statuses(client, endpoints));
-    // The member that has applied most has the newest list.
-    let newest = lists
-        .into_iter()
-        .flatten()
-        .max_by_key(|(header, _)| (header.term, header.revision));
-    let members = newest.map(|(_, members)| members).unwrap_or_default();
-    let is_known = |member: &Member| {
-        statuses.iter().any(|(endpoint, result)| {
-            let id = result.as_ref().ok().map(|(header, ..)| header.node_id);
-            *endpoint == member.client_endpoint || id == Some(member.id)
-        })
-    };
-    let others: Vec<String> = members
-        .iter()
-        .filter(|member| !is_known(member) && !member.is_unstarted())
-        .map(|member| member.client_endpoint.clone())
-        .collect();
-    statuses.extend(fetch_statuses(client, &others).await);
-    (members, statuses)
-}
-
-async fn fetch_statuses(client: &Client, endpoints: &[String]) -> Vec<Fetched> {
-    let fetch = |endpoint: &String| {
-        let endpoint = endpoint.clone();
-        async move {
-            let sent = SystemTime::now();
-            let result = client.service_status(&endpoint).await;
-            let result = result.map(|(header, status)| {
-                let clock = ClockOffset::new(sent, status.clock_ms, SystemTime::now());
-                (header, status, clock)
-            });
-            (endpoint, result)
-        }
-    };
-    join_all(endpoints.iter().map(fetch)).await
 }
 
 fn report_json(report: &Report) -> Value {
@@ -152,6 +85,7 @@ fn member_json(member: &MemberReport) -> Value {
         "id": member.id,
         "name": member.name,
         "endpoint": member.endpoint,
+        "via": member.via,
         "reachable": member.reachable,
         "role": member.role,
         "voter": member.voter,
@@ -210,14 +144,22 @@ fn text(report: &Report, format: Format, color: bool) -> String {
         (true, false, false) => ("\x1b[31m", "\x1b[0m"),
     };
     let table = format_table(format, &HEADER, report.members.iter().map(row).collect());
-    let mut lines = vec![format!("{start}{}{end}\n{table}", report.summary)];
+    let mut lines = vec![format!("{start}{}{end}\n{table}", wrap(&report.summary))];
+    for member in &report.members {
+        if let Some(via) = &member.via {
+            lines.push(format!(
+                "{} was reached through {via}, not at its client address.\n",
+                member.name
+            ));
+        }
+    }
     for problem in report
         .problems
         .iter()
         .filter(|problem| !problem.advice.is_empty())
     {
         let subject = problem.member.as_deref().unwrap_or("the cluster");
-        lines.push(format!("Next step for {subject}: {}\n", problem.advice));
+        lines.push(wrap(&format!("Next step for {subject}: {}", problem.advice)) + "\n");
     }
     lines.dedup();
     lines.concat()

@@ -327,7 +327,7 @@ impl Chain<'_> {
                 first_index,
                 last_index,
             };
-            let call = async || member.client.read_log(&member.endpoint, &request).await;
+            let call = async || member.reader.read_log(&member.endpoint, &request).await;
             let (responder, response) = retry(started.elapsed() + 2 * RETRY_DELAY, call).await?;
             member
                 .check_cluster(responder.cluster_id, header.end.cluster_id)

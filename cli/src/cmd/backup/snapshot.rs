@@ -31,7 +31,7 @@ impl Download {
         // If this transfer fails, the next one uses another member.
         source.skip_member();
         let request = ReadSnapshotRequest::default();
-        let (_, first) = member.client.read_snapshot(&member.endpoint, &request).await?;
+        let (_, first) = member.reader.read_snapshot(&member.endpoint, &request).await?;
         Ok(Download {
             member,
             position: first.position.unwrap_or_default(),
@@ -51,10 +51,10 @@ impl Download {
     }
 
     async fn read(&self, offset: u64) -> Result<ReadSnapshotResponse, ClientError> {
-        let (MemberConnection { client, endpoint, .. }, transfer_id) = (&self.member, self.id);
+        let (MemberConnection { reader, endpoint, .. }, transfer_id) = (&self.member, self.id);
         let request = ReadSnapshotRequest { transfer_id, offset };
         Ok(retry(self.started.elapsed().max(TIMEOUT), async || {
-            client.read_snapshot(endpoint, &request).await
+            reader.read_snapshot(endpoint, &request).await
         })
         .await?
         .1)

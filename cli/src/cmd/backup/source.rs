@@ -1,5 +1,6 @@
 //! Selects the member from which a backup reads.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -42,7 +43,10 @@ pub async fn retry<T>(
 /// A connection to one member.
 #[derive(Clone)]
 pub struct MemberConnection {
-    pub client: Client,
+    /// For the calls that any member may serve.
+    client: Client,
+    /// For the reads of a backup. Those of a [`Candidate`] stay with its member, also behind a balancer.
+    pub reader: Client,
     pub endpoint: String,
     /// The cluster that has advertised the address; `None` for an address of --endpoints. On this machine,
     /// an advertised address may lead to another cluster.
@@ -83,10 +87,10 @@ impl MemberConnection {
         Err(self.unavailable(FailureKind::NotServing, cause))
     }
 
-    async fn candidate(self, after: Option<LogPosition>) -> Result<Candidate, ClientError> {
+    async fn candidate(mut self, after: Option<LogPosition>) -> Result<Candidate, ClientError> {
         let request = GetPositionRequest { after };
         let (header, response) = match self
-            .in_time(self.client.get_position(&self.endpoint, &request))
+            .in_time(self.reader.get_position(&self.endpoint, &request))
             .await
         {
             Err(ClientError::Refused { error, .. }) if self.advertised_by.is_some() => {
@@ -95,6 +99,7 @@ impl MemberConnection {
             response => response?,
         };
         self.check_cluster(header.cluster_id, self.advertised_by.unwrap_or(header.cluster_id))?;
+        self.reader = self.client.for_member(header.cluster_id, header.node_id, None);
         Ok(Candidate {
             member: self,
             is_leader: header.node_id == header.leader_id,
@@ -111,7 +116,7 @@ impl MemberConnection {
             system_start: Some(Default::default()),
             ..HashRequest::default()
         };
-        let (header, response) = self.client.hash(&self.endpoint, request).await?;
+        let (header, response) = self.reader.hash(&self.endpoint, request).await?;
         self.check_cluster(header.cluster_id, cluster_id)?;
         if response.agreement() != Agreement::Unspecified {
             return Err(self.unavailable(FailureKind::NotServing, "differs from other members".to_owned()));
@@ -136,6 +141,8 @@ pub struct BackupSource {
     options: ClientOptions,
     /// The last selected one is first.
     members: Vec<MemberConnection>,
+    /// All members again, through an endpoint that has responded. Their own addresses may be unreachable.
+    relayed: Vec<MemberConnection>,
     next_discovery: Instant,
 }
 
@@ -149,6 +156,7 @@ impl BackupSource {
                 ..context.options_without_deadline(TRANSFER_TIMEOUT)
             },
             members: Vec::new(),
+            relayed: Vec::new(),
             next_discovery: Instant::now(),
         };
         for endpoint in &context.endpoints {
@@ -159,8 +167,10 @@ impl BackupSource {
 
     fn add(&mut self, endpoint: &str, advertised_by: Option<u64>) -> Result<(), ClientError> {
         if self.members.iter().all(|member| member.endpoint != endpoint) {
+            let client = Client::connect([endpoint], self.options.clone())?;
             self.members.push(MemberConnection {
-                client: Client::connect([endpoint], self.options.clone())?,
+                reader: client.clone(),
+                client,
                 endpoint: endpoint.to_owned(),
                 advertised_by,
             });
@@ -199,7 +209,8 @@ impl BackupSource {
         after: Option<LogPosition>,
         is_preferred: fn(&Candidate) -> bool,
     ) -> Result<Candidate, ClientError> {
-        let requests = (0..).zip(self.members.clone()).map(|(rank, member)| async move {
+        let members = self.members.iter().chain(&self.relayed).cloned();
+        let requests = (0..).zip(members).map(|(rank, member)| async move {
             sleep(NEXT_MEMBER_DELAY * rank).await;
             member.candidate(after).await
         });
@@ -213,6 +224,9 @@ impl BackupSource {
                 Err(error) => refusal = Some(error),
             }
         }
+        // The relayed calls repeat the failure of their endpoint.
+        let mut endpoints = HashSet::new();
+        failures.retain(|failure| endpoints.insert(failure.endpoint.clone()));
         fallback.ok_or(refusal.unwrap_or(ClientError::Unavailable { failures }))
     }
 
@@ -228,6 +242,12 @@ impl BackupSource {
                 .advertised_by
                 .is_none_or(|cluster_id| is_listed && cluster_id == header.cluster_id)
         });
+        let others = listed.iter().filter(|other| other.id != header.node_id);
+        self.relayed = Vec::from_iter(others.map(|other| MemberConnection {
+            reader: member.client.for_member(header.cluster_id, other.id, None),
+            advertised_by: Some(header.cluster_id),
+            ..member.clone()
+        }));
         for other in listed {
             // A recovered member has no address at first.
             let _ = self.add(&other.client_endpoint, Some(header.cluster_id));

@@ -39,6 +39,7 @@ pub(super) struct Sections {
     pub headline: &'static str,
     pub verdict: Markup,
     pub members: Markup,
+    pub members_without_links: Markup,
     pub charts: Markup,
     pub gc: Markup,
     pub clients: Markup,
@@ -125,7 +126,8 @@ impl Collector {
             time: time.replace('T', " ").replace('Z', " UTC"),
             headline,
             verdict,
-            members: sections::members(&report),
+            members: sections::members(&report, true),
+            members_without_links: sections::members(&report, false),
             charts: self.charts.render(),
             gc: match gc {
                 Ok(Ok(gc)) => levels::render(&gc),
@@ -156,7 +158,12 @@ impl Collector {
             (status.header.take().unwrap_or_default(), status, clock)
         });
         let endpoint = member.node.client_addr.clone();
-        EndpointStatus { endpoint, result }
+        EndpointStatus {
+            endpoint,
+            member_id: Some(member.id),
+            via: None,
+            result,
+        }
     }
 
     async fn status(&self, member: &MemberInfo) -> Result<StatusResponse, NoStatus> {

@@ -4,7 +4,7 @@ use clap::Args;
 use nezha_api::v1::{HashRequest, HashResponse, Member};
 use nezha_client::ClientError;
 use nezha_status::replicas::{
-    Addressee, Comparer, HashComparison, HashResult, compare_hashes, hash_at_common_index, majority_hash,
+    Comparer, HashComparison, HashResult, compare_hashes, hash_at_common_index, majority_hash,
 };
 use serde::Serialize;
 use tonic::Code;
@@ -15,6 +15,7 @@ use crate::cmd::admin::members::members;
 use crate::context::Context;
 use crate::error::{CliError, Exit, cause, check_access};
 use crate::output::{format_bytes, format_table, print, print_json, print_json_list};
+use crate::terminal::wrap;
 
 /// Shown by `kvctl check replicas --help`.
 pub const EXAMPLES: &str = "\
@@ -89,11 +90,14 @@ async fn compare(
     timeout: Duration,
 ) -> Result<ReplicasReport, CliError> {
     let client = context.client_with_timeout(context.timeout.min(QUICK_TIMEOUT))?;
-    let (header, replicas) = members(&client, &context.endpoints).await?;
+    let (mut replicas, routes) = members(context, &client).await?;
+    for (replica, route) in replicas.iter_mut().zip(&routes) {
+        replica.client_endpoint.clone_from(&route.endpoint);
+    }
     let mut comparer = Comparer {
         hash_client: context.client_with_timeout(timeout)?,
         client,
-        members: Vec::from_iter(replicas.iter().map(|replica| Addressee::new(&header, replica))),
+        members: routes,
     };
     let results = hash_at_common_index(&comparer, range).await;
     check_access(&results)?;
@@ -102,7 +106,9 @@ async fn compare(
     if comparison == HashComparison::Inconsistent {
         let available = replicas.iter().zip(&results).filter(|(_, result)| result.is_ok());
         let available: Vec<&Member> = available.map(|(replica, _)| replica).collect();
-        comparer.members = Vec::from_iter(available.iter().map(|replica| Addressee::new(&header, replica)));
+        comparer
+            .members
+            .retain(|route| available.iter().any(|replica| replica.name == route.name));
         let keys = results.iter().flatten().map(|hash| hash.keys).max();
         inconsistency = first_inconsistency(&comparer, &available, range, keys.unwrap_or(0)).await;
     }
@@ -251,7 +257,11 @@ impl ReplicasReport {
             row
         };
         let rows = self.replicas.iter().map(row).collect();
-        let mut text = format!("{}\n{}", self.summary(), format_table(format, &HEADER, rows));
+        let mut text = format!(
+            "{}\n{}",
+            wrap(&self.summary()),
+            format_table(format, &HEADER, rows)
+        );
         if let Some(found) = &self.inconsistency {
             let difference = if found.missing_on.is_empty() {
                 "different revisions or values".into()

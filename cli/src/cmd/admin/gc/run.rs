@@ -9,7 +9,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use super::format;
-use crate::cmd::admin::each_endpoint::{Outcome, print_each};
+use crate::cmd::admin::each_endpoint::{Outcome, Scope, print_each};
 use crate::context::{Context, TIMEOUT};
 use crate::error::{CliError, Exit, cause};
 
@@ -60,6 +60,8 @@ pub struct RunArgs {
     /// Wait until gc has completed [default timeout: none]
     #[arg(long)]
     wait: bool,
+    #[command(flatten)]
+    scope: Scope,
 }
 
 /// Starts gc on all endpoints, waits for the end with --wait, and prints the results.
@@ -70,16 +72,17 @@ pub async fn run(context: &Context, args: RunArgs) -> Result<(), CliError> {
     } else {
         ProgressDrawTarget::hidden()
     });
-    let run_gc = async |endpoint: &str| {
+    let run_gc = async |client: &Client, endpoint: &str| {
         let outcome = if args.wait {
             let progress = GcProgress::new(&bars, endpoint, context.stderr_is_terminal);
-            run_and_wait(context, &client, endpoint, progress).await
+            run_and_wait(context, client, endpoint, progress).await
         } else {
-            request(&context.client, endpoint).await
+            request(client, endpoint).await
         };
         outcome.unwrap_or_else(|error| failed(endpoint, Failure::Unavailable(error)))
     };
-    print_each(context, run_gc).await
+    let outcomes = args.scope.call_each(context, &client, run_gc).await?;
+    print_each(context, outcomes)
 }
 
 /// Starts gc.
