@@ -66,9 +66,10 @@ spec:
             - {name: KVD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             # Not the root of the volume, which may contain lost+found.
             - {name: KVD_DATA_DIR, value: /data/nezha}
-            - {name: KVD_LISTEN_CLIENT, value: "0.0.0.0:7379"}
-            - {name: KVD_LISTEN_PEER, value: "0.0.0.0:7380"}
-            - {name: KVD_LISTEN_METRICS_URLS, value: "http://0.0.0.0:2381"}
+            # [::] accepts IPv4 and IPv6, and also works on a node without IPv6.
+            - {name: KVD_LISTEN_CLIENT, value: "[::]:7379"}
+            - {name: KVD_LISTEN_PEER, value: "[::]:7380"}
+            - {name: KVD_LISTEN_METRICS_URLS, value: "http://[::]:2381"}
             - {name: KVD_ADVERTISE_CLIENT, value: "$(KVD_NAME).$(DOMAIN):7379"}
             - {name: KVD_ADVERTISE_PEER, value: "$(KVD_NAME).$(DOMAIN):7380"}
             # The same list for any number of replicas, so that scaling restarts no pod.

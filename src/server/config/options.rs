@@ -32,14 +32,14 @@ pub struct Config {
     /// Data directory; created if missing
     #[arg(long, value_name = "DIR", required = false)]
     pub data_dir: PathBuf,
-    /// Address to listen on for clients; for a host name, all its addresses
+    /// Address to listen on for clients; for a host name, all its addresses; [::] is IPv4 and IPv6
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7379", value_parser = parse_listen_addr)]
     pub(super) listen_client: String,
     /// Additional address for clients of etcd, or unix:PATH [default without a value: 127.0.0.1:2379]
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_listen_addr_or_socket)]
     #[arg(num_args = 0..=1, default_missing_value = "127.0.0.1:2379")]
     pub(super) listen_etcd: Option<String>,
-    /// Address to listen on for other members; for a host name, all its addresses
+    /// Address to listen on for other members; for a host name, all its addresses; [::] is IPv4 and IPv6
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:7380", value_parser = parse_listen_addr)]
     pub(super) listen_peer: String,
     /// All addresses of the client port.
@@ -58,7 +58,7 @@ pub struct Config {
     #[arg(long, value_name = "BOOL", default_value = "false", help_heading = "TLS")]
     #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub allow_plaintext: bool,
-    /// Additional addresses for /metrics and health checks, such as http://0.0.0.0:2381; https:// needs
+    /// Additional addresses for /metrics and health checks, such as http://[::]:2381; https:// needs
     /// --cert-file
     #[arg(long, value_name = "URL,...")]
     pub(super) listen_metrics_urls: Option<String>,

@@ -1,7 +1,7 @@
 use std::collections::HashSet;
 use std::future::poll_fn;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::FileTypeExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
@@ -9,10 +9,14 @@ use std::task::{Context, Poll};
 
 use futures::future::BoxFuture;
 use nezha_transport::{Dialer, set_socket_options};
+use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, UnixListener, UnixStream, lookup_host};
+use tokio::net::{TcpListener, TcpSocket, UnixListener, UnixStream, lookup_host};
 
 use crate::config::UNIX_PREFIX;
+
+/// Length of the queue of new connections, as in `TcpListener::bind`.
+const BACKLOG: u32 = 128;
 
 /// Numbers the clients of Unix sockets, which have no address. Limits and logs treat them as ports of the
 /// host 0.0.0.0.
@@ -61,7 +65,7 @@ impl Transport {
     }
 
     /// Listens on `addr` (`host:port` or `unix:path`). If the host has several addresses, listens on each one
-    /// that this machine has.
+    /// that this machine has. `[::]` means all addresses of IPv4 and IPv6.
     ///
     /// Errors: from the operating system.
     pub async fn bind(&self, addr: &str) -> io::Result<Listener> {
@@ -99,7 +103,7 @@ async fn bind_all(addr: &str) -> io::Result<Vec<TcpListener>> {
         if !bound.insert(address.ip()) {
             continue;
         }
-        match TcpListener::bind(address).await {
+        match bind_tcp(address).await {
             Ok(listener) => listeners.push(listener),
             // For example, `localhost` may have an IPv6 address on a machine without IPv6.
             Err(error) if error.kind() != io::ErrorKind::AddrInUse => unavailable = error,
@@ -111,6 +115,21 @@ async fn bind_all(addr: &str) -> io::Result<Vec<TcpListener>> {
     } else {
         Ok(listeners)
     }
+}
+
+async fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
+    if address.ip() != Ipv6Addr::UNSPECIFIED {
+        return TcpListener::bind(address).await;
+    }
+    // The kernel may lack IPv6, or a sandbox may forbid it.
+    let Ok(socket) = TcpSocket::new_v6() else {
+        return TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port())).await;
+    };
+    // The default depends on the sysctl net.ipv6.bindv6only.
+    SockRef::from(&socket).set_only_v6(false)?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
 }
 
 /// A listening port.
@@ -140,7 +159,9 @@ impl Listener {
                     let mut accepted = listeners.iter().map(|listener| listener.poll_accept(cx));
                     accepted.find(Poll::is_ready).unwrap_or(Poll::Pending)
                 });
-                let (stream, from) = accepted.await?;
+                let (stream, mut from) = accepted.await?;
+                // A socket of IPv6 reports a client of IPv4 as ::ffff:a.b.c.d.
+                from.set_ip(from.ip().to_canonical());
                 set_socket_options(&stream)?;
                 Ok((Box::new(stream), from))
             }

@@ -80,12 +80,8 @@ pub fn peers(flags: &mut Flags, options: &mut Options) -> Result<Vec<PortAddr>, 
 
 /// Makes 0.0.0.0 accept IPv6, too, as it does in Go.
 pub fn dual_stack(mut addrs: Vec<PortAddr>) -> Vec<PortAddr> {
-    // Fails if the machine has no IPv6, or if its IPv6 sockets exclude IPv4. Sends nothing.
-    let probe = || UdpSocket::bind("[::]:0")?.connect("[::ffff:127.0.0.1]:1");
     for at in &mut addrs {
-        if let Some(port) = at.addr.strip_prefix("0.0.0.0:")
-            && probe().is_ok()
-        {
+        if let Some(port) = at.addr.strip_prefix("0.0.0.0:") {
             at.addr = format!("[::]:{port}");
         }
     }
