@@ -142,6 +142,7 @@ impl StatusPage {
             );
             return Err(errors::invalid_request("prefix", &text));
         }
+        let is_forwarded = is_port_forward(&request, &self.advertised);
         request.extensions.insert(Arrival {
             at: Instant::now(),
             origin: Origin::Client,
@@ -159,14 +160,28 @@ impl StatusPage {
             .then(|| self.prefixes.section(&prefix, viewer.caller.user_id));
         // After all reads, so that the page shows no change that follows a revocation (I17).
         let viewer = self.viewers.recheck(viewer, shown)?;
-        let page = self.layout(&sections, viewer, shown, usage).into_string();
+        let members = if is_forwarded {
+            &sections.members_without_links
+        } else {
+            &sections.members
+        };
+        let page = self
+            .layout(&sections, members, viewer, shown, usage)
+            .into_string();
         permit.resize(page.len() as u64);
         let mut response = typed(StatusCode::OK, "text/html; charset=utf-8", page);
         response.extensions_mut().insert(permit);
         Ok(response)
     }
 
-    fn layout(&self, sections: &Sections, viewer: Viewer, prefix: &str, usage: Option<Markup>) -> Markup {
+    fn layout(
+        &self,
+        sections: &Sections,
+        members: &Markup,
+        viewer: Viewer,
+        prefix: &str,
+        usage: Option<Markup>,
+    ) -> Markup {
         let (name, needs_root) = (&self.name, note("This section needs the role `root`."));
         let if_allowed = |is_allowed, section| if is_allowed { section } else { &needs_root };
         let usage = html! {
@@ -202,7 +217,7 @@ impl StatusPage {
                     }
                     main {
                         (sections.verdict)
-                        (card("members", "Members", &remote, &sections.members))
+                        (card("members", "Members", &remote, members))
                         (card("charts", "Activity", &local, &sections.charts))
                         (card("gc", "Levels of gc", &local, if_allowed(viewer.sees_gc, &sections.gc)))
                         (card("prefixes", "Space by prefix", "keys and current values", &usage))
@@ -219,19 +234,34 @@ impl StatusPage {
 /// Whether a request names this member. Otherwise a web site could point its own name at the address of the
 /// member, and read the page (DNS rebinding). The port may differ, as behind a tunnel.
 fn is_own_host(request: &Parts, advertised: &str) -> bool {
-    let header = || Authority::try_from(request.headers.get(header::HOST)?.as_bytes()).ok();
-    let Some(authority) = request.uri.authority().cloned().or_else(header) else {
+    let Some(authority) = authority(request) else {
         return false;
     };
     let names = ["localhost", advertised.rsplit_once(':').unwrap_or_default().0];
     names
         .iter()
         .any(|name| name.eq_ignore_ascii_case(authority.host()))
-        || authority
-            .host()
-            .trim_matches(['[', ']'])
-            .parse::<IpAddr>()
-            .is_ok()
+        || ip_address(&authority).is_some()
+}
+
+/// Whether the browser reaches a member of another network through loopback, as with a published port of a
+/// container. Links to the advertised addresses would probably fail there.
+fn is_port_forward(request: &Parts, advertised: &str) -> bool {
+    let is_loopback = |authority: Authority| {
+        authority.host().eq_ignore_ascii_case("localhost")
+            || ip_address(&authority).is_some_and(|ip| ip.is_loopback())
+    };
+    authority(request).is_some_and(is_loopback) && !advertised.parse().is_ok_and(is_loopback)
+}
+
+/// Returns the host and the port that a request of HTTP/1 or HTTP/2 names.
+fn authority(request: &Parts) -> Option<Authority> {
+    let header = || Authority::try_from(request.headers.get(header::HOST)?.as_bytes()).ok();
+    request.uri.authority().cloned().or_else(header)
+}
+
+fn ip_address(authority: &Authority) -> Option<IpAddr> {
+    authority.host().trim_matches(['[', ']']).parse().ok()
 }
 
 #[cfg(test)]

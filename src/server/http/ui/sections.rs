@@ -55,11 +55,11 @@ pub(super) fn verdict(report: &Report) -> (&'static str, Markup) {
     (headline, section)
 }
 
-pub(super) fn members(report: &Report) -> Markup {
-    html! { div.columns { @for each in &report.members { (member(each, report)) } } }
+pub(super) fn members(report: &Report, has_links: bool) -> Markup {
+    html! { div.columns { @for each in &report.members { (member(each, report, has_links)) } } }
 }
 
-fn member(member: &MemberReport, report: &Report) -> Markup {
+fn member(member: &MemberReport, report: &Report, has_link: bool) -> Markup {
     let status = &member.status;
     let (is_unstarted, is_waiting) = (
         member.has(ProblemKind::Unstarted),
@@ -78,7 +78,11 @@ fn member(member: &MemberReport, report: &Report) -> Markup {
         article.member.(class) {
             h3 title=(state) { (member.name) " " span.role.(member.role) { (member.role) } }
             p.note {
-                @if !is_unstarted { a href={ "//" (member.endpoint) "/ui" } { (member.endpoint) } }
+                @if has_link && !is_unstarted {
+                    a href={ "//" (member.endpoint) "/ui" } { (member.endpoint) }
+                } @else if !is_unstarted {
+                    (member.endpoint)
+                }
                 @if member.reachable { " · version " (status.version) }
             }
             @if let Some(lag) = member.lag {

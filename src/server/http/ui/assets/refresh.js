@@ -45,7 +45,7 @@ async function refresh() {
       showFailure(`The request failed: ${text.trim().slice(0, 300)}. The page keeps trying.`);
     }
   } catch {
-    showFailure("This member does not respond. Open another member below; the page keeps trying.");
+    showFailure("This member does not respond. Open another member; the page keeps trying.");
   }
   setTimeout(refresh, INTERVAL_MS);
 }
