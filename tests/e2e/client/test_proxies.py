@@ -18,7 +18,7 @@ from e2e.support import KVCTL, KVD, background, run
 
 NGINX = """daemon off; master_process off; pid pid; events {{ }}
 http {{
-    access_log off; client_max_body_size 0;
+    access_log off; client_max_body_size 0; grpc_read_timeout 1h; client_body_timeout 1h;
     client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp; uwsgi_temp_path tmp; scgi_temp_path tmp;
     upstream members {{ {servers} }}
     server {{ listen {address} http2; location / {{ grpc_pass members; }} }}
