@@ -4,7 +4,9 @@
 # workspace, so that the features of a dependency never change and cargo compiles it only once.
 
 ifneq ($(shell uname -s),Linux)
-$(error Nezha builds and runs only on Linux, and this is $(shell uname -s); use a Linux virtual machine or container)
+ifneq ($(filter-out help up down restore,$(MAKECMDGOALS)),)
+$(error `make $(MAKECMDGOALS)` needs Linux, and this is $(shell uname -s); `make up` runs Nezha in containers)
+endif
 endif
 
 SHELL := /bin/bash
@@ -23,7 +25,7 @@ BENCH_DIR := $(CURDIR)/target/bench
 # Results file of a benchmark.
 BENCH_OUTPUT ?= $(BENCH_DIR)/$@.jsonl
 
-# Image that `make up` builds and deploy/compose.yaml runs.
+# Image that `make up` builds and compose.yaml runs.
 export NEZHA_IMAGE ?= nezha:dev
 
 # Sections or jobs that a target of tests runs, separated by commas. tests/run.py --help lists them.
@@ -38,7 +40,7 @@ TEST := tests/run.py $(if $(ONLY),--only "$(ONLY)") $(if $(PICK),--pick "$(PICK)
 export PATH := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/nezha/debian/bin:$(PATH)
 
 .PHONY: help run up down restore check test test-systems test-all coverage verify fix build package package-test tools jepsen jepsen-bugs sim sim-bugs fuzz bench bench-short paper paper-short scale report \
-    deps-build deps-package deps-lint deps-test deps-bench deps-paper
+    build-bench build-baseline deps-baseline deps-build deps-package deps-lint deps-test deps-bench deps-paper
 
 help:
 	@echo "make run          build and run a three-node cluster on 127.0.0.1 (DATA_DIR, CLIENT_PORT, PEER_PORT)"
@@ -52,15 +54,16 @@ help:
 	@echo "make test-all     run all tests with the programs as they ship (takes hours; continues after an interruption)"
 	@echo "make coverage     list the lines of src/raft/, src/store/, vlog/ and gc/ that no test runs (needs conda, 45 minutes)"
 	@echo "make verify       check formatting, lints, licences and crate dependencies; changes no source file"
-	@echo "make fix          format the code, apply the fixes of clippy, and generate the option references"
+	@echo "make fix          format the code, apply the fixes of clippy, and generate the references of options and of the gRPC API"
 	@echo "make jepsen       inject faults into clusters for HOURS=n (1) and check the responses to clients (needs root)"
 	@echo "make jepsen-bugs  check that the fault tests find each planted bug (needs root)"
 	@echo "make sim          simulate clusters with SEEDS=n (10000) random seeds; each run is reproducible"
 	@echo "make sim-bugs     count the seeds that the simulation needs to find each planted bug"
 	@echo "make fuzz         fuzz each parser of untrusted bytes for MINUTES=n (10); TARGET=log selects one"
 	@echo "make bench        compare with etcd through etcd's client and through Nezha's, and create a report (45 minutes, resumable)"
+	@echo "make paper-short  run YCSB on Nezha and on the paper's baseline, with the build of make run (under ten minutes)"
 	@echo "make paper        run the paper's comparison with its baselines, and create a report (four hours, resumable)"
-	@echo "make bench-short  a part of make bench that shows the effect of a change in ten minutes, plus the build; also paper-short"
+	@echo "make bench-short  a part of make bench that shows the effect of a change in ten minutes, plus the build"
 	@echo "make scale        measure gets and puts with up to 50 million keys on one node, and plot them (about an hour, resumable)"
 	@echo "make report       create the reports again from the existing results of the benchmarks"
 
@@ -72,7 +75,7 @@ up:
 
 down:
 	deploy/compose.sh --profile spare --profile ycsb --profile tools --profile monitoring --profile backup down \
-	    $(if $(filter delete,$(VOLUMES)),--volumes)
+	    --remove-orphans $(if $(filter delete,$(VOLUMES)),--volumes)
 
 restore:
 	deploy/up.sh --restore
@@ -104,6 +107,8 @@ fix: deps-lint
 	cargo clippy $(CARGO_SELECT) --profile test --all-targets --fix --allow-dirty --allow-staged
 	cargo build $(CARGO_SELECT) --profile test --features nezha/testing --bin kvd --bin kvctl
 	deploy/package/options.sh write target/debug
+	deploy/setup/deps.sh grpc_python
+	target/grpc-python/bin/python proto/reference.py >docs/using/grpc-reference.md
 
 # The optimized kvd and kvctl, in target/release.
 build: deps-build
@@ -148,12 +153,20 @@ fuzz: deps-build
 	tests/fuzz/run.sh "$$((60 * $(MINUTES)))" $(TARGET)
 
 # Continues an interrupted run. To start again, remove BENCH_OUTPUT.
-bench bench-short paper paper-short scale: deps-bench
-	$(BUILD_DIST) kvd kvctl ycsb baseline
+bench bench-short paper paper-short scale:
 	benches/suite/run.py $@ --output "$(BENCH_OUTPUT)" $(BENCH_OPTIONS)
 	deploy/setup/python.sh benches/suite/run.py report "$(BENCH_OUTPUT)"
 
 paper: deps-paper
+bench bench-short paper scale: build-bench
+paper-short: build-baseline
+
+build-bench: deps-bench
+	$(BUILD_DIST) kvd kvctl ycsb baseline
+
+# After `make run`, this compiles only the baselines.
+build-baseline: deps-baseline
+	deploy/setup/build.sh release kvd kvctl baseline
 
 report: deps-bench
 	for results in "$(BENCH_DIR)"/{bench,bench-short,paper,paper-short,scale,watch}.jsonl; do \
@@ -163,7 +176,8 @@ report: deps-bench
 # One call installs all groups, so that it asks for sudo once, and before the long build.
 deps-lint: DEPS := protoc python
 deps-test: DEPS := protoc python test
-deps-build deps-lint deps-test:
+deps-baseline: DEPS := bench
+deps-build deps-lint deps-test deps-baseline:
 	deploy/setup/deps.sh build $(DEPS)
 	deploy/setup/build.sh
 

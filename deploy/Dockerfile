@@ -1,20 +1,44 @@
 # An image that contains only kvd, kvctl, their shared libraries and CA certificates: no shell and no packages.
 #
-#   docker build -f deploy/Dockerfile -t nezha .      compiles in the Rust image
-#   deploy/image.sh                                   does the same; if no registry is reachable, it copies binaries that were
-#                                                     built on Debian, and uses a base image of Debian packages
+#   docker build -f deploy/Dockerfile -t nezha .    compiles in the Rust image, as `docker compose up` does
+#   deploy/image.sh                                 also sets the labels, and works without a registry
+#
+# The file uses no feature of BuildKit, because Debian 12's Docker has the classic builder.
 
 # The Debian release determines the version of the C library in the image.
 ARG BASE=rust:1.95-bookworm
 
-FROM ${BASE} AS build
-LABEL nezha.stage=build
+FROM ${BASE} AS tools
+# clang compiles RocksDB twice as fast as g++.
+RUN apt-get update -qq && apt-get install -y -qq --no-install-recommends clang libclang-dev python3 >/dev/null
 WORKDIR /src
-COPY . .
-# Version that `kvctl status` shows: the package version, optionally followed by a plus sign and a suffix. Compiled into kvd.
-ARG VERSION=
-RUN NEZHA_VERSION="$VERSION" deploy/root.sh /root-of-image /volume-of-image
 
+FROM tools AS sources
+COPY . .
+RUN deploy/sources.py /inputs
+
+FROM tools AS build
+# A profile of Cargo.toml: `dev` is optimized as for `make run`, and `dist` adds link-time optimization.
+ARG PROFILE=dev
+ENV CXX=/usr/local/bin/cxx.sh BUILD="cargo build --workspace --locked --profile $PROFILE --bin kvd --bin kvctl"
+COPY deploy/setup/cxx.sh /usr/local/bin/
+
+COPY --from=sources /inputs/dependencies .
+RUN cargo fetch --locked --quiet --target "$(rustc --print host-tuple)" && \
+    echo "compiling the dependencies once; RocksDB prints nothing for many minutes" && $BUILD && \
+    rm -f target/*/build/librocksdb-sys-*/out/*.o target/*/build/librocksdb-sys-*/out/*.pch
+
+COPY --from=sources /inputs/programs .
+# Cargo compares modification times, and the sources may be older than the empty crates of the previous step.
+RUN find . -path ./target -prune -o -type f -exec touch {} + && $BUILD && \
+    install -D -t /programs target/*/kvd target/*/kvctl && rm -r target
+
+COPY LICENSE .
+COPY deploy deploy
+RUN deploy/package/licenses.py /root-of-image/usr/share/doc/nezha && \
+    deploy/root.sh /root-of-image /volume-of-image /programs
+
+# For programs that were compiled outside of Docker, deploy/image.sh replaces all stages above.
 FROM scratch AS programs
 COPY --from=build /root-of-image /
 
@@ -38,7 +62,7 @@ CMD ["etcd"]
 FROM programs AS kvd
 COPY --from=build --chown=65532:65532 /volume-of-image /
 USER 65532:65532
-ENV KVD_DATA_DIR=/data KVD_LISTEN_CLIENT=0.0.0.0:7379
+ENV KVD_DATA_DIR=/data KVD_LISTEN_CLIENT=[::]:7379
 VOLUME /data
 EXPOSE 7379 7380
 # On SIGTERM, kvd rejects new requests, completes those in flight, and transfers leadership.

@@ -2,7 +2,7 @@
 # Runs Docker Compose for the cluster, with the plugin or else with docker-compose. Example: compose.sh ps
 set -euo pipefail
 
-here=$(cd "$(dirname "$0")" && pwd)
+root=$(cd "$(dirname "$0")/.." && pwd)
 if docker compose version >/dev/null 2>&1; then
     compose=(docker compose)
 else
@@ -19,5 +19,10 @@ s3://*) export NEZHA_BACKUP_URL=$NEZHA_BACKUP ;;
     exit 2
     ;;
 esac
+# Compose 1.29 allocates a terminal even if the output is redirected, and kvctl then escapes binary values.
+if [ "${1:-}" = run ] && ! [ -t 1 ]; then
+    shift
+    set -- run -T "$@"
+fi
 # Tests add a second file with COMPOSE_MORE.
-exec "${compose[@]}" --file "$here/compose.yaml" ${COMPOSE_MORE:+--file "$COMPOSE_MORE"} "$@"
+exec "${compose[@]}" --file "$root/compose.yaml" ${COMPOSE_MORE:+--file "$COMPOSE_MORE"} "$@"

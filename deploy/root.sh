@@ -3,26 +3,20 @@
 # certificates. Runs in the build stage. Usage: root.sh ROOT VOLUME [BINARIES]. In VOLUME, it creates an
 # empty directory `data` with the mode of new volumes.
 #
-# The script copies the programs from the directory BINARIES. Without this argument, it compiles them if cargo
-# is installed, and otherwise copies them from target/image (see deploy/image.sh).
+# The script copies the programs from the directory BINARIES. Without this argument, it copies the programs,
+# licences and certificates that deploy/image.sh has put next to it.
 set -euo pipefail
-cd "$(dirname "$0")/.."
 
+here=$(dirname "$0")
 root=${1:?directory for the root file system is missing} volume=${2:?directory for the volume is missing}
-certificates=/etc/ssl/certs/ca-certificates.crt
 docs=$root/usr/share/doc
 if [ "$#" -gt 2 ]; then
-    binaries=$3
-    deploy/setup/rocksdb.sh copy "$binaries/kvd" "$root/usr/local/lib/nezha"
-elif command -v cargo >/dev/null; then
-    deploy/setup/deps.sh build
-    NEZHA_PROFILE=dist deploy/setup/build.sh dist kvd kvctl
-    binaries=target/dist
-    deploy/package/licenses.py "$docs/nezha"
+    binaries=$3 certificates=/etc/ssl/certs/ca-certificates.crt
+    "$here/setup/rocksdb.sh" copy "$binaries/kvd" "$root/usr/local/lib/nezha"
 else
-    binaries=target/image certificates=target/image/ca-certificates.crt
-    install -D -m 0644 -t "$docs/nezha" target/image/licenses/*
-    if [ -d target/image/lib ]; then install -D -t "$root/usr/local/lib/nezha" target/image/lib/*; fi
+    binaries=$here certificates=$here/ca-certificates.crt
+    install -D -m 0644 -t "$docs/nezha" "$here"/licenses/*
+    if [ -d "$here/lib" ]; then install -D -t "$root/usr/local/lib/nezha" "$here"/lib/*; fi
 fi
 
 mkdir -p "$root/usr/local/bin" "$root/etc"

@@ -2,6 +2,8 @@
 # Builds the image, starts three nodes, and waits until each node serves linearizable reads. Then starts
 # the continuous backup, if NEZHA_BACKUP names a target. With --restore, the nodes first restore this backup,
 # and then adopt its target.
+#
+# This script, image.sh and compose.sh also run on a Mac, which has bash 3.2 and the tools of BSD.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -36,7 +38,10 @@ deploy/image.sh "${NEZHA_IMAGE:-nezha:dev}"
 if [ "${1:-}" = --restore ]; then
     restore
 else
-    if [[ $backup = /* ]]; then
+    if [[ $backup = /* && $(uname -s) != Linux ]]; then
+        # Docker Desktop lets each user of a container write to a shared folder.
+        mkdir -p -m 0700 "$backup"
+    elif [[ $backup = /* ]]; then
         [ -e "$backup" ] || install -d -m 0700 -o 65532 "$backup" || true
         [ "$(stat -L -c %u "$backup")" = 65532 ] ||
             fail "the user of the containers must own the folder: run 'sudo install -d -m 0700 -o 65532 $backup'"
@@ -53,3 +58,6 @@ done
 if [ "${1:-}" = --restore ]; then deploy/compose.sh run --rm --no-deps backup adopt "$([[ $backup = /* ]] && echo /backup || echo "$backup")"; fi
 if [ -n "$backup" ]; then deploy/compose.sh --profile backup up --detach backup; fi
 deploy/compose.sh run --rm --no-deps kvctl status
+addresses=$(for node in n1 n2 n3; do deploy/compose.sh port "$node" 7379; done | paste -s -d , -)
+echo "For kvctl on this machine: export KVCTL_ENDPOINTS=$addresses"
+echo "Status page: http://${addresses%%,*}/ui"

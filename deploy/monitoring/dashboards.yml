@@ -1,4 +1,4 @@
-# Directory of dashboards for Grafana in deploy/compose.yaml.
+# Directory of dashboards for Grafana in compose.yaml.
 apiVersion: 1
 providers:
   - {name: nezha, type: file, options: {path: /dashboards}}

@@ -1,4 +1,4 @@
-# Data source of Grafana in deploy/compose.yaml.
+# Data source of Grafana in compose.yaml.
 apiVersion: 1
 datasources:
   - {name: Prometheus, uid: prometheus, type: prometheus, url: "http://prometheus:9090", isDefault: true}

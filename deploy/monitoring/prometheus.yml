@@ -1,4 +1,4 @@
-# Prometheus for the cluster of deploy/compose.yaml: `deploy/compose.sh --profile monitoring up`.
+# Prometheus for the cluster of compose.yaml: `deploy/compose.sh --profile monitoring up`.
 
 global:
   scrape_interval: 5s

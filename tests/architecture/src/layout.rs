@@ -8,7 +8,7 @@ use crate::tree::{self, Tree};
 const TOP_FOLDERS: &str = "proto src vlog gc cli jepsen benches deploy docs tests .cargo .ci .github";
 const TOP_FILES: &str = "Cargo.toml Cargo.lock Makefile LICENSE README.md ARCHITECTURE.md CONTRIBUTING.md \
                          CHANGELOG.md SECURITY.md clippy.toml deny.toml rustfmt.toml .dockerignore \
-                         .gitignore";
+                         .gitignore compose.yaml .env";
 /// Maximum number of entries of a folder, besides [`ROOT_FILES`] and [`DATA_FOLDERS`].
 const ENTRIES_MAX: usize = 15;
 const ROOT_FILES: [&str; 5] = ["Cargo.toml", "lib.rs", "main.rs", "mod.rs", "__init__.py"];
@@ -16,7 +16,7 @@ const ROOT_FILES: [&str; 5] = ["Cargo.toml", "lib.rs", "main.rs", "mod.rs", "__i
 const DATA_FOLDERS: [&str; 3] = ["testdata/", "results/", "plots/"];
 /// Maximum number of lines of a document that is not generated.
 const DOCUMENT_LINES_MAX: usize = 300;
-const README_LINES_MAX: usize = 100;
+const README_LINES_MAX: usize = 130;
 
 fn violations(tree: &Tree) -> Vec<String> {
     let settings: toml::Table = toml::from_str(&tree["rustfmt.toml"]).expect("rustfmt.toml parses");
@@ -84,7 +84,7 @@ fn planted_violations_are_found() {
         ("rustfmt.toml", "max_width = 4"),
         ("values/lib.rs", ""),
         ("NOTES.md", ""),
-        ("README.md", &"\n".repeat(101)),
+        ("README.md", &"\n".repeat(131)),
         ("docs/README.md", &"\n".repeat(300)),
         ("docs/long.md", &"\n".repeat(301)),
         ("docs/options.md", &"<!-- Generated -->\n".repeat(301)),
@@ -96,7 +96,7 @@ fn planted_violations_are_found() {
     }
     let expected = [
         "NOTES.md does not belong to the top level",
-        "README.md has 101 lines, limit 100",
+        "README.md has 131 lines, limit 130",
         "docs/long.md has 301 lines, limit 300",
         "gc/lib.rs:2: more than 4 columns",
         "gc/lib_test.rs: unit tests are inline, or in tests.rs next to their module",

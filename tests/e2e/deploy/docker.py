@@ -23,6 +23,11 @@ def inspect(what):
     return json.loads(docker("inspect", what))[0]
 
 
+def published_ports(first):
+    """Returns the variables that make Compose publish the members on consecutive ports."""
+    return {f"NEZHA_PORT_N{node + 1}": str(first + node) for node in range(4)}
+
+
 class Disks:
     """A separate file system for each data volume, so that a test can fill it. Uses loop devices and needs root."""
 
@@ -59,13 +64,14 @@ class Disks:
 class Cluster:
     """The containers of one Compose project."""
 
-    def __init__(self, project, image, subnet, override=None):
+    def __init__(self, project, image, subnet, first_port, override=None):
         self.project = project
         self.env = {
             **os.environ,
             "COMPOSE_PROJECT_NAME": project,
             "NEZHA_IMAGE": image,
             "NEZHA_PEERS_SUBNET": subnet,
+            **published_ports(first_port),
         }
         if override:
             self.env["COMPOSE_MORE"] = str(override)

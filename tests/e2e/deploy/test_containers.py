@@ -1,6 +1,6 @@
 """Injects the faults that the documentation promises to tolerate into a cluster of containers under load.
 
-The test runs the three nodes of deploy/compose.yaml on small disks. `nezha-jepsen attend` runs the clients: four clients
+The test runs the three nodes of compose.yaml on small disks. `nezha-jepsen attend` runs the clients: four clients
 write new keys without a pause, with a timeout of one second, and a dozen read, write, compare and scan a few keys. After
 each fault, it reads all data from every member and checks the complete history: no acknowledged value is lost, and all
 responses are linearizable. The tests continue on the same cluster.
@@ -21,7 +21,7 @@ from e2e.deploy import hardening
 from e2e.deploy.docker import Attendant, Cluster, Disks, docker, inspect
 from e2e.support import expect, on_failure, run
 
-PROJECT, SUBNET = "nezha-test", "10.239.80.0/24"
+PROJECT, SUBNET, FIRST_PORT = "nezha-test", "10.239.80.0/24", 18679
 # images.sh builds them.
 IMAGE, NEXT_IMAGE = "nezha:test", "nezha:test-next"
 DISK_MIB = 1024
@@ -65,7 +65,7 @@ class Loaded:
     def __init__(self, directory):
         self.directory = directory
         self.disks = Disks(directory, ["n1", "n2", "n3", "n4"], DISK_MIB)
-        self.cluster = Cluster(PROJECT, IMAGE, SUBNET, directory / "compose.json")
+        self.cluster = Cluster(PROJECT, IMAGE, SUBNET, FIRST_PORT, directory / "compose.json")
         self.backup = directory / "backup"
         self.cluster.env["NEZHA_BACKUP"] = str(self.backup)
         self.attendant = None

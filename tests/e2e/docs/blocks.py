@@ -16,18 +16,23 @@ import threading
 import time
 
 from clusters import ROOT, Failed
+from e2e.deploy.docker import published_ports
 from e2e.support import PYTHON, expect
 
+# The only subsection of README.md that needs Docker.
+README_CONTAINERS = "README.md#three-containers"
 # The files, or their sections, by what their commands need. Each one has its own shell.
 GROUPS = {
+    "readme": ["README.md"],
+    "grpc": ["docs/using/grpc.md"],
     "local": [
-        "README.md",
         "docs/using/quickstart.md#without-containers",
         "docs/using/history.md",
         "docs/using/kvctl.md",
         "docs/using/watches.md",
+        "docs/using/ycsb.md",
     ],
-    "containers": ["docs/using/quickstart.md#with-containers", "docs/operating/failures.md"],
+    "containers": [README_CONTAINERS, "docs/using/quickstart.md#with-containers", "docs/operating/failures.md"],
     "security": ["docs/operating/security.md"],
     "postgresql": ["docs/using/postgresql.md"],
     "kubernetes": ["docs/using/control-plane.md"],
@@ -52,8 +57,10 @@ ISOLATED = {
 ISOLATED_PREAMBLE = """make() { command make --old-file=build "$@"; }
 trap 'tail -n 20 ${demo:+"$demo"/*.log "$demo"/*/*/kvd.log} </dev/null 2>/dev/null' EXIT
 """
+# Commands for the preparations that a page describes in words.
+PREPARATIONS = {"docs/using/grpc.md": "source target/grpc-python/bin/activate\n"}
 # The settings of `make up` and of `make run` in this test.
-PROJECT, SUBNET, IMAGE = "nezha-docs", "10.239.81.0/24", "nezha:docs"
+PROJECT, SUBNET, IMAGE, PUBLISHED_PORT = "nezha-docs", "10.239.81.0/24", "nezha:docs", 18579
 DATA_DIR, CLIENT_PORT, PEER_PORT = "target/test/docs-cluster", 18379, 18479
 BACKUP = ROOT / "target/test/docs-backup"
 # The commands of the documentation name the default settings.
@@ -61,7 +68,6 @@ REPLACEMENTS = {
     "nezha_": f"{PROJECT}_",
     "/srv/nezha-backup": str(BACKUP),
     "target/local-cluster": DATA_DIR,
-    **{f"127.0.0.1:{7379 + node}": f"127.0.0.1:{CLIENT_PORT + node}" for node in range(3)},
 }
 SERVES = "The cluster is ready"
 # Time limit for one file in seconds. It includes the wait for the lock of cargo, which another section of the
@@ -71,10 +77,16 @@ BASH = ["bash", "-euo", "pipefail"]
 # `kill` waits for the end of the process. Users type slowly enough, but the next command of the test would
 # reach a node that is about to end, and have an unknown outcome.
 PREAMBLE = 'kill() { command kill "$@"; while command kill -0 "${@: -1}" 2>/dev/null; do sleep 0.05; done; }\n'
+# Debian 12 has Compose only under the name docker-compose.
+PREAMBLE += """docker() {
+    if [ "$1" = compose ] && ! command docker compose version &>/dev/null; then docker-compose "${@:2}"; else command docker "$@"; fi
+}
+"""
 BLOCK = re.compile(r"^```([a-z ]+)\n(.*?)^```\n", re.DOTALL | re.MULTILINE)
 ENV = {
     # The variables in MAKEFLAGS would override the following ones.
     **{name: value for name, value in os.environ.items() if name != "MAKEFLAGS"},
+    "PATH": f"{ROOT}/target/grpcurl/bin:{os.environ['PATH']}",
     "DATA_DIR": str(ROOT / DATA_DIR),
     "CLIENT_PORT": str(CLIENT_PORT),
     "PEER_PORT": str(PEER_PORT),
@@ -82,6 +94,7 @@ ENV = {
     "COMPOSE_PROJECT_NAME": PROJECT,
     "NEZHA_PEERS_SUBNET": SUBNET,
     "NEZHA_IMAGE": IMAGE,
+    **published_ports(PUBLISHED_PORT),
     "NEZHA_BACKUP": "",
     "BASE": "debian",
     "BINARIES": "target/release",
@@ -143,6 +156,9 @@ def sections_of(file):
 def original_text(part):
     """Returns the text of a file or section. Fails if no test runs the commands of another section of the file."""
     file = part.partition("#")[0]
+    if file == "README.md":
+        before, containers, after = re.split(r"(?ms)^### Three containers\n(.*?)(?=^##)", (ROOT / file).read_text())
+        return containers if part == README_CONTAINERS else before + after
     if part == file:
         return (ROOT / file).read_text()
     sections, tested = sections_of(file), [*GROUPS.values(), CONTINUED.values(), ROUND_TRIP]
@@ -157,7 +173,9 @@ def text_of(part):
     if part in CONTINUED:
         text += original_text(CONTINUED[part])
     if part not in ISOLATED:
-        for default, own in REPLACEMENTS.items():
+        port = PUBLISHED_PORT if part in GROUPS["containers"] else CLIENT_PORT
+        addresses = {f"127.0.0.1:{7379 + node}": f"127.0.0.1:{port + node}" for node in range(3)}
+        for default, own in (REPLACEMENTS | addresses).items():
             text = text.replace(default, own)
     return text
 
@@ -178,7 +196,7 @@ def run_blocks(file, steps, isolation):
     )
     watchdog = threading.Timer(PATIENCE, os.killpg, [shell.pid, signal.SIGKILL])
     watchdog.start()
-    preamble = PREAMBLE + ("" if isolation is None else ISOLATED_PREAMBLE)
+    preamble = PREAMBLE + PREPARATIONS.get(file, "") + ("" if isolation is None else ISOLATED_PREAMBLE)
     shell.stdin.write(preamble)
     try:
         for number, (kind, body, expected) in enumerate(steps):

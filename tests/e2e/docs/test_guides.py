@@ -6,12 +6,12 @@ import pytest
 
 from clusters import ROOT
 from e2e.deploy.docker import COMPOSE, EVERYTHING
-from e2e.docs.blocks import BACKUP, DATA_DIR, ENV, GROUPS, ISOLATED, blocks, run_blocks, text_of
+from e2e.docs.blocks import BACKUP, DATA_DIR, ENV, GROUPS, IMAGE, ISOLATED, README_CONTAINERS, blocks, run_blocks, text_of
 from e2e.support import run
 
 
 def clean_up(group):
-    if group == "local":
+    if group in ("readme", "grpc", "local"):
         shutil.rmtree(ROOT / DATA_DIR, ignore_errors=True)
     elif group == "containers":
         run(COMPOSE, *EVERYTHING, "down", "--volumes", "--remove-orphans", "--timeout", "5", env=ENV, check=False)
@@ -25,6 +25,10 @@ def test_guide(group, file):
         # This page needs a running cluster. The others start their own.
         if file == "docs/operating/failures.md":
             run("make", "up", cwd=ROOT, env=ENV)
-        assert run_blocks(file, blocks(text_of(file)), ISOLATED.get(file)) > 5, "too few lines of commands"
+        elif group == "containers":
+            # Without an image, Compose would compile the programs.
+            run(ROOT / "deploy/image.sh", IMAGE, env=ENV)
+        lines_min = 3 if file == README_CONTAINERS else 6
+        assert run_blocks(file, blocks(text_of(file)), ISOLATED.get(file)) >= lines_min, "too few lines of commands"
     finally:
         clean_up(group)

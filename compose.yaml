@@ -1,10 +1,13 @@
-# A cluster of three nodes. `make up` builds the image and starts them. deploy/compose.sh runs Compose with this file.
+# A cluster of three members: `docker compose up --detach`. docs/using/quickstart.md describes the variables.
 #
-# Clients and members have separate networks. The peer port listens only on the network `peers`, which has no connection to the
-# outside. Clients join the network `clients` and connect by name (n1:7379).
+# Programs on this machine connect to the published ports, which listen only on 127.0.0.1 because authentication is off.
+# Containers join the network `clients` and connect by name (n1:7379). The peer port listens only on the network `peers`,
+# which has no connection to the outside.
 
 x-hardened: &hardened
   image: ${NEZHA_IMAGE:-nezha:dev}
+  # No registry has this image, and Compose would print errors before it builds.
+  pull_policy: never
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
@@ -18,9 +21,6 @@ x-hardened: &hardened
 
 x-node: &node
   <<: *hardened
-  build:
-    context: ..
-    dockerfile: deploy/Dockerfile
   restart: unless-stopped
   mem_limit: ${NEZHA_MEMORY:-2g}
   cpus: ${NEZHA_CPUS:-2}
@@ -51,25 +51,30 @@ x-tool: &tool
 services:
   n1:
     <<: *node
+    # Builds the image of all services. Several services would build it concurrently.
+    build: {context: ., dockerfile: deploy/Dockerfile}
     environment: {<<: *cluster, KVD_NAME: n1, KVD_LISTEN_PEER: "n1.peers:7380", KVD_ADVERTISE_CLIENT: "n1:7379"}
     networks: {clients: {}, peers: {aliases: [n1.peers]}}
+    ports: ["127.0.0.1:${NEZHA_PORT_N1:-7379}:7379"]
     volumes: ["n1:/data"]
 
   n2:
     <<: *node
     environment: {<<: *cluster, KVD_NAME: n2, KVD_LISTEN_PEER: "n2.peers:7380", KVD_ADVERTISE_CLIENT: "n2:7379"}
     networks: {clients: {}, peers: {aliases: [n2.peers]}}
+    ports: ["127.0.0.1:${NEZHA_PORT_N2:-7380}:7379"]
     volumes: ["n2:/data"]
 
   n3:
     <<: *node
     environment: {<<: *cluster, KVD_NAME: n3, KVD_LISTEN_PEER: "n3.peers:7380", KVD_ADVERTISE_CLIENT: "n3:7379"}
     networks: {clients: {}, peers: {aliases: [n3.peers]}}
+    ports: ["127.0.0.1:${NEZHA_PORT_N3:-7381}:7379"]
     volumes: ["n3:/data"]
 
   # Replaces a permanently lost member, as in docs/operating/recovery.md.
   # Add it with the addresses below, and then run:
-  # compose.sh --profile spare up --detach --no-deps n4
+  # docker compose --profile spare up --detach --no-deps n4
   n4:
     <<: *node
     profiles: [spare]
@@ -81,14 +86,15 @@ services:
       KVD_PEER_AUTO_TLS: "true"
       KVD_INSECURE: "true"
     networks: {clients: {}, peers: {aliases: [n4.peers]}}
+    ports: ["127.0.0.1:${NEZHA_PORT_N4:-7382}:7379"]
     volumes: ["n4:/data"]
 
-  # Usage: compose.sh run --rm kvctl status
+  # Usage: docker compose run --rm kvctl status
   kvctl:
     <<: *tool
     profiles: [tools]
 
-  # The continuous backup. `make up` starts it if NEZHA_BACKUP is set, from which compose.sh derives the URL or the folder.
+  # The continuous backup. `make up` starts it if NEZHA_BACKUP is set, from which deploy/compose.sh derives the URL or the folder.
   backup:
     <<: *tool
     profiles: [backup]
@@ -110,34 +116,24 @@ services:
     # Not a named volume, which `down --volumes` would delete together with the data of the members.
     volumes: ["${NEZHA_BACKUP_FOLDER:-/dev/null}:/backup"]
 
-  # Usage: compose.sh --profile ycsb run --rm ycsb
-  ycsb-load:
+  # Loads records and runs the workloads A to F. Usage: docker compose run --rm ycsb
+  ycsb:
     <<: *tool
     profiles: [ycsb]
     command: >-
-      bench ycsb --load --workload ${YCSB_WORKLOAD:-a} --threads ${YCSB_THREADS:-64}
+      bench ycsb all --threads ${YCSB_THREADS:-64} -p maxexecutiontime=${YCSB_SECONDS:-10}
       -p recordcount=${YCSB_RECORDS:-10000} -p fieldcount=1 -p fieldlength=${YCSB_BYTES:-1024}
     depends_on:
       n1: {condition: service_healthy}
       n2: {condition: service_healthy}
       n3: {condition: service_healthy}
 
-  ycsb:
-    <<: *tool
-    profiles: [ycsb]
-    command: >-
-      bench ycsb --run --workload ${YCSB_WORKLOAD:-a} --threads ${YCSB_THREADS:-64} --warmup 2
-      -p recordcount=${YCSB_RECORDS:-10000} -p fieldcount=1 -p fieldlength=${YCSB_BYTES:-1024}
-      -p operationcount=0 -p maxexecutiontime=${YCSB_SECONDS:-10} -p writeallfields=true
-    depends_on:
-      ycsb-load: {condition: service_completed_successfully}
-
-  # Usage: compose.sh --profile monitoring up --detach. Grafana is at http://127.0.0.1:3000.
+  # Usage: docker compose --profile monitoring up --detach. Grafana is at http://127.0.0.1:3000.
   prometheus:
     image: prom/prometheus:v3.5.0
     profiles: [monitoring]
     networks: [clients]
-    volumes: ["./monitoring:/etc/prometheus:ro"]
+    volumes: ["./deploy/monitoring:/etc/prometheus:ro"]
 
   grafana:
     image: grafana/grafana:12.1.0
@@ -146,9 +142,9 @@ services:
     ports: ["127.0.0.1:3000:3000"]
     environment: {GF_AUTH_ANONYMOUS_ENABLED: "true", GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer}
     volumes:
-      - ./monitoring/grafana.yml:/etc/grafana/provisioning/datasources/nezha.yml:ro
-      - ./monitoring/dashboards.yml:/etc/grafana/provisioning/dashboards/nezha.yml:ro
-      - ./monitoring/dashboard.json:/dashboards/nezha.json:ro
+      - ./deploy/monitoring/grafana.yml:/etc/grafana/provisioning/datasources/nezha.yml:ro
+      - ./deploy/monitoring/dashboards.yml:/etc/grafana/provisioning/dashboards/nezha.yml:ro
+      - ./deploy/monitoring/dashboard.json:/dashboards/nezha.json:ro
 
 networks:
   clients: {}
