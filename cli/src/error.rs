@@ -102,6 +102,7 @@ impl CliError {
             CliError::Bench(error) => match error.downcast_ref::<BenchError>() {
                 Some(BenchError::Usage(_)) => Exit::Usage,
                 Some(BenchError::Unreachable(_)) => Exit::Unreachable,
+                Some(BenchError::Denied(_)) => Exit::Denied,
                 None if error.is::<io::Error>() => Exit::Usage,
                 None => Exit::Refused,
             },
