@@ -8,6 +8,7 @@ pub(crate) mod calls;
 
 use std::sync::LazyLock;
 
+use nezha_api::v1::GcStatusResponse;
 use nezha_raft::metric;
 use nezha_raft::metrics::APPLY_SECONDS;
 pub use nezha_raft::metrics::{LOG_SYNC_SECONDS, PUT_BYTES, seconds};
@@ -36,6 +37,19 @@ pub fn gather() -> Vec<MetricFamily> {
     LazyLock::force(&LOG_SYNC_SECONDS);
     LazyLock::force(&APPLY_SECONDS);
     prometheus::gather()
+}
+
+/// Returns the bytes that this process has written to disks: log, gc, index and snapshots. 0 in a tmpfs.
+pub fn written_bytes() -> Option<u64> {
+    let counters = std::fs::read_to_string("/proc/self/io").ok()?;
+    let mut lines = counters.lines();
+    lines.find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok())
+}
+
+/// Returns the size of the segment that receives the writes. The levels have only sealed segments.
+pub fn active_segment_bytes(gc: &GcStatusResponse) -> u64 {
+    let sealed = gc.levels.iter().map(|level| level.bytes).sum();
+    gc.file_bytes.saturating_sub(sealed)
 }
 
 metric! {

@@ -53,9 +53,9 @@ class Prometheus:
         self.process.kill()
         self.process.wait()
 
-    def query(self, query):
-        """Returns the labels of each series in the result."""
-        response = json.loads(read(f"{self.url}/api/v1/query?query={urllib.parse.quote(query)}"))
+    def query(self, query, at=""):
+        """Returns the labels of each series in the result, now or at a Unix time."""
+        response = json.loads(read(f"{self.url}/api/v1/query?query={urllib.parse.quote(query)}&time={at}"))
         return [series["metric"] for series in response["data"]["result"]]
 
     def instances(self, query, endpoints):
@@ -83,6 +83,7 @@ def check_healthy(cluster, prometheus):
     settings = ["-precordcount=100", "-pfieldcount=1", "-pfieldlength=1000", "-poperationcount=0"]
     settings.append(f"-pmaxexecutiontime={2 * FOR_SECONDS}")
     cluster.kvctl("bench", "ycsb", "--run", "--workload=a", "--threads=2", "--target=20", *settings)
+    loaded_at = time.time()
     for endpoint in cluster.endpoints():
         run("promtool", "check", "metrics", input=read(f"http://{endpoint}/metrics"))
     cluster.kvctl("lease", "grant", "3600")
@@ -91,7 +92,12 @@ def check_healthy(cluster, prometheus):
     panels = [panel for panel in panels if panel["type"] != "row"]
     assert all(panel["description"] and panel["datasource"]["uid"] == "${datasource}" for panel in panels)
     queries = [target["expr"] for panel in panels for target in panel["targets"]]
-    wait("queries of the dashboard without a result", lambda: [query for query in queries if not prometheus.query(query)], [])
+    by_method = [query for query in queries if "grpc_method" in query]
+    for query in by_method:
+        methods = {labels["grpc_method"] for labels in prometheus.query(query, loaded_at)}
+        assert {"Put", "Get"} <= methods and "Txn" not in methods, f"{query} shows {methods}"
+    others = set(queries) - set(by_method)
+    wait("queries of the dashboard without a result", lambda: [query for query in others if not prometheus.query(query)], [])
     print(f"{len(queries)} queries of the dashboard return values", flush=True)
 
 

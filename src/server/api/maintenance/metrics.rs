@@ -8,6 +8,7 @@ use prometheus::proto::MetricFamily;
 use prometheus::{Gauge, GaugeVec, IntCounter, IntCounterVec, Opts, TextEncoder};
 
 use super::MaintenanceHandler;
+use crate::metrics::{active_segment_bytes, written_bytes};
 
 /// Names of the levels of gc, in the order of [`GcStatusResponse::levels`].
 const LEVELS: [&str; 4] = ["log", "sorted", "bottom", "history"];
@@ -100,6 +101,13 @@ impl MaintenanceHandler {
             "Limit of the memory for clients (--client-memory-bytes).",
             self.accountant.budget,
         );
+        if let Some(bytes) = written_bytes() {
+            metrics.counter(
+                "nezha_disk_written_bytes_total",
+                "Bytes that this member has written to disk: log, gc, index and snapshots.",
+                bytes,
+            );
+        }
         self.store_metrics(&mut metrics)?;
         gc_metrics(&mut metrics, &self.gc.status()?);
         Ok(metrics)
@@ -326,6 +334,11 @@ fn gc_metrics(to: &mut NodeMetrics, status: &GcStatusResponse) {
         "Size of the sealed segments by level.",
         "level",
         &by_level(|level| level.bytes),
+    );
+    to.gauge(
+        "nezha_active_segment_bytes",
+        "Size of the log segment that receives the writes.",
+        active_segment_bytes(status),
     );
     to.gauges(
         "nezha_gc_garbage_bytes",

@@ -4,7 +4,7 @@ use maud::{Markup, html};
 use nezha_api::v1::GcStatusResponse;
 
 use super::widgets::{bar, fact, number, size};
-use crate::metrics::PUT_BYTES;
+use crate::metrics::{PUT_BYTES, active_segment_bytes, written_bytes};
 
 /// Name and content of each level.
 const LEVELS: [(&str, &str); 4] = [
@@ -16,13 +16,6 @@ const LEVELS: [(&str, &str); 4] = [
 /// With fewer bytes, a ratio would show only the fixed costs of an empty store.
 const RATIO_BYTES_MIN: u64 = 1 << 20;
 
-/// Returns the bytes that this process has written to disks: log, gc, index and snapshots. 0 in a tmpfs.
-fn written_bytes() -> Option<u64> {
-    let counters = std::fs::read_to_string("/proc/self/io").ok()?;
-    let mut lines = counters.lines();
-    lines.find_map(|line| line.strip_prefix("write_bytes: ")?.parse().ok())
-}
-
 fn ratio(label: &str, bytes: u64, base: u64, detail: &str) -> Markup {
     let value = html! {
         @if bytes.min(base) < RATIO_BYTES_MIN { "–" }
@@ -33,9 +26,7 @@ fn ratio(label: &str, bytes: u64, base: u64, detail: &str) -> Markup {
 }
 
 pub(super) fn render(gc: &GcStatusResponse) -> Markup {
-    // The levels have only sealed segments. The rest is the segment that receives the writes.
-    let sealed = gc.levels.iter().map(|level| level.bytes).sum();
-    let active = [gc.file_bytes.saturating_sub(sealed), 0, 0, 0];
+    let active = [active_segment_bytes(gc), 0, 0, 0];
     let levels = || gc.levels.iter().zip(active);
     let scale = levels().map(|(level, active)| level.bytes + active).max();
     let state = match &gc.job {
