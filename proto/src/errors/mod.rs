@@ -10,6 +10,7 @@
 mod api_error;
 mod build;
 mod reason;
+mod translation;
 mod transport;
 
 pub use api_error::{ApiError, CallError, LeaderHint, is_safe_to_retry};
@@ -17,8 +18,13 @@ pub use api_error::{ApiError, CallError, LeaderHint, is_safe_to_retry};
 pub use build::*;
 pub use reason::Reason;
 #[doc(hidden)]
+pub use translation::{set_translation, translate};
+#[doc(hidden)]
 pub use transport::{cause_of, describe_status, is_transport_error};
 pub use transport::{is_connect_error, is_connection_refused, is_timeout};
+
+/// The .proto files of the details of errors (package `google.rpc`), as an encoded `FileDescriptorSet`.
+pub const FILE_DESCRIPTOR_SET: &[u8] = tonic_types::pb::FILE_DESCRIPTOR_SET;
 
 /// `google.rpc.ErrorInfo.domain` of every error of this API.
 pub const DOMAIN: &str = "nezha";

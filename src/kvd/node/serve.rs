@@ -4,16 +4,11 @@ use std::fmt::Display;
 
 use super::{exit, replacement, signals, systemd};
 use crate::node::{self, NodeParts};
+use nezha_api::errors::{set_translation, translate};
 use nezha_server::ETCD_VERSION;
-use nezha_server::config::{Config, EtcdCommand, LogFormat, Options};
+use nezha_server::config::{Config, EtcdCommand, LogFormat, Options, with_etcd_flags};
 use nezha_server::logging;
 use nezha_server::platform::is_fatal_panic;
-
-/// The next steps in errors name options of kvd. These sentences translate them under the name etcd.
-const ETCD_JOIN: &str = "Under the name etcd, add a member with `etcdctl member add`, and start it with the \
-    variables that this prints";
-const ETCD_OPTIONS: &str = "Under the name etcd, addresses are the flags that end with -urls, and options \
-    that etcd lacks are variables, such as KVD_INSECURE=true";
 
 /// Runs a node with the configuration from `options`, environment and file. Returns the exit code, with which
 /// the caller must end the process immediately.
@@ -29,6 +24,7 @@ pub fn run_process(program: &str, options: Options, parts: impl FnOnce(&Config) 
 /// Like [`run_process`], but reads the arguments and variables of this process as those of etcd. `version` is
 /// that of Nezha.
 pub fn run_as_etcd(version: &str, parts: impl FnOnce(&Config) -> NodeParts) -> i32 {
+    set_translation(with_etcd_flags);
     let args = Vec::from_iter(std::env::args_os().skip(1));
     let text = match EtcdCommand::parse(&args, &std::env::vars_os().collect()) {
         Ok(EtcdCommand::Serve(config)) => return run_configured("etcd", *config, parts),
@@ -58,24 +54,18 @@ fn run_configured(program: &str, config: Config, parts: impl FnOnce(&Config) -> 
     end_on_panic();
     signals::die_with_parent();
     let json = config.log_format == LogFormat::Json;
-    let (auto_membership, is_etcd) = (config.auto_membership, config.etcd.is_enabled);
+    let auto_membership = config.auto_membership;
     let parts = parts(&config);
     let Err(error) = node::run(config, parts) else {
         return 0;
     };
-    systemd::set_status(&error.to_string().replace('\n', " "));
+    systemd::set_status(&translate(error.to_string()).replace('\n', " "));
     // A new start can repair this corruption, but the unit does not restart kvd after its exit code.
     let is_repairable = matches!(error, exit::NodeError::Corruption { was_ready: true, .. });
     if auto_membership || (is_repairable && systemd::is_supervisor()) {
         replacement::restart_if_corrupt(&error);
     }
     let code = error.exit_code();
-    let error = match code {
-        _ if !is_etcd => error.to_string(),
-        exit::DATA_REFUSED | exit::WRONG_DIRECTORY => format!("{error}. {ETCD_JOIN}"),
-        exit::USAGE | exit::PORT_IN_USE => format!("{error}. {ETCD_OPTIONS}"),
-        _ => error.to_string(),
-    };
     // Print the error only once, in the configured format.
     if json {
         tracing::error!(%error, code, "stopping")

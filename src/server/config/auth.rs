@@ -5,12 +5,18 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args};
 
+/// The error for a value of `--auth-token` with which etcd issues no tokens.
+pub(super) const PASSWORDS_REFUSED: &str = "refused: with this value etcd accepts no password, but Nezha \
+    would, and it accepts no tokens of another issuer. To allow passwords, use simple or jwt. To exclude \
+    them, also create each user without a password, and use client certificates";
+
 /// Options of tokens and of the audit log.
 #[derive(Debug, Clone, PartialEq, Args)]
 #[command(next_help_heading = "Users")]
 pub struct AuthOptions {
     /// When tokens expire. simple: if unused for --auth-token-ttl. jwt[,ttl=DURATION]: at a fixed time after
-    /// the login. etcd's options for keys are ignored, because the cluster signs with its own key
+    /// the login. The cluster signs with its own key, so it ignores etcd's priv-key, and refuses pub-key
+    /// without priv-key
     #[arg(long, value_name = "TYPE", default_value = "simple", value_parser = parse_token_type)]
     pub auth_token: TokenType,
     /// Lifetime of a token
@@ -55,6 +61,8 @@ fn parse_token_type(text: &str) -> Result<TokenType, String> {
         _ => return Err("must start with simple or jwt".to_owned()),
     };
     let mut ttl = None;
+    let mut has_public_key = false;
+    let mut has_private_key = false;
     for item in items {
         match item.split_once('=') {
             Some(("ttl", text)) => {
@@ -62,13 +70,18 @@ fn parse_token_type(text: &str) -> Result<TokenType, String> {
                 let valid = parsed.filter(|ttl| (1..=u32::MAX.into()).contains(&ttl.as_secs()));
                 ttl = Some(valid.ok_or("ttl must be a duration of at least 1s, such as 10m")?);
             }
-            Some(("pub-key" | "priv-key" | "sign-method", _)) => {}
+            Some(("pub-key", file)) => has_public_key = !file.is_empty(),
+            Some(("priv-key", file)) => has_private_key = !file.is_empty(),
+            Some(("sign-method", _)) => {}
             _ => {
                 return Err(format!(
                     "unknown option '{item}'; known: ttl, pub-key, priv-key, sign-method"
                 ));
             }
         }
+    }
+    if !is_sliding && has_public_key && !has_private_key {
+        return Err(PASSWORDS_REFUSED.to_owned());
     }
     Ok(TokenType { is_sliding, ttl })
 }

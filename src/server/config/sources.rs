@@ -143,7 +143,7 @@ pub(super) fn variable_name(option: &str) -> String {
     format!("KVD_{}", option.replace('-', "_").to_uppercase())
 }
 
-fn parser() -> Command {
+pub(super) fn parser() -> Command {
     Config::augment_args(Command::new("kvd").no_binary_name(true))
 }
 

@@ -46,7 +46,10 @@ struct Output<W> {
 
 impl<W: Write> Write for Output<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.to.write(bytes)
+        // Each call has one whole line.
+        let line = nezha_api::errors::translate(String::from_utf8_lossy(bytes).into_owned());
+        self.to.write_all(line.as_bytes())?;
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {

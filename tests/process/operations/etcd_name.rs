@@ -50,6 +50,20 @@ fn a_member_that_was_erased_as_in_etcd_does_not_start() {
     assert!(dir.join("CURRENT").exists());
 }
 
+/// Regression: the error asked for `--join`, which this program refuses.
+#[test]
+fn the_advice_for_lost_data_names_the_flags_of_etcd() {
+    let cluster = Cluster::new(1).plaintext();
+    let mut first = start(&cluster, "first.log");
+    block_on(wait_ready(&first));
+    first.kill().unwrap();
+    std::fs::remove_file(cluster.nodes[0].dir.join("IDENTITY")).unwrap();
+    assert_refuses(
+        start(&cluster, "second.log"),
+        "and --initial-cluster-state existing",
+    );
+}
+
 #[test]
 fn a_new_cluster_stops_if_a_member_of_etcd_calls() {
     let cluster = Cluster::new(1).plaintext();

@@ -61,11 +61,11 @@ pub fn convert(error: CallError) -> Status {
             "request" => (Code::InvalidArgument, "key not found"),
             "sort_order" => (Code::InvalidArgument, "invalid sort option"),
             "TTL" => (Code::OutOfRange, "too large lease TTL"),
-            _ => return Status::new(error.code, error.message),
+            _ => return errors::plain(error.code, error.message).into(),
         },
         // etcd does not have these limits.
         Reason::LimitExceeded => (Code::InvalidArgument, &*error.message),
-        _ => return Status::new(error.code, error.message),
+        _ => return errors::plain(error.code, error.message).into(),
     };
     with_etcd_text(code, text).into()
 }

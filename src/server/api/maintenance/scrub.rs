@@ -1,6 +1,6 @@
 //! Starts scrubs, and describes corrupt files.
 
-use nezha_api::errors::CallError;
+use nezha_api::errors::{CallError, translate};
 use nezha_api::v1::{CorruptFile, ScrubRequest, ScrubResponse};
 
 use super::MaintenanceHandler;
@@ -38,7 +38,7 @@ impl MaintenanceHandler {
                 reason: found.reason,
                 first_seen_ms: found.first_seen_ms,
                 count: found.count,
-                advice: advice.to_owned(),
+                advice: translate(advice.to_owned()),
                 is_blocked: is_of_index || missing.may_exist || !missing.keys.is_empty(),
                 missing_keys: if is_root { missing.keys } else { Vec::new() },
             }

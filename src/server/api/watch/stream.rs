@@ -214,7 +214,7 @@ impl<'a> WatchStream<'a> {
                 let response = WatchResponse {
                     created: true,
                     canceled: added.is_err(),
-                    cancel_reason: added.clone().err().unwrap_or_default(),
+                    cancel_reason: errors::translate(added.clone().err().unwrap_or_default()),
                     ..self.response(added.unwrap_or(NO_WATCH), revision)
                 };
                 self.start(&response, 0).await?;

@@ -6,6 +6,7 @@ use std::ffi::OsString;
 use yaml_rust2::{Yaml, YamlLoader};
 
 use super::table::{self, Flag, Rule};
+use crate::config::auth::PASSWORDS_REFUSED;
 use crate::config::error::ConfigError;
 
 /// The variables of a process.
@@ -98,6 +99,9 @@ impl Flags {
             "false" | "f" | "0" | "no" | "n" | "off" => "false",
             _ => return Err(ConfigError::invalid(flag.name, value, "must be true or false")),
         };
+        if value.is_empty() && flag.name == "auth-token" {
+            return Err(ConfigError::invalid(flag.name, "''", PASSWORDS_REFUSED));
+        }
         if value.is_empty() {
             self.values.remove(flag.name);
         } else {

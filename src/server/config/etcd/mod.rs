@@ -1,6 +1,7 @@
 //! The configuration of kvd under the name `etcd`. `table.rs` has the meaning of each flag.
 
 mod flags;
+mod messages;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -17,6 +18,7 @@ use super::etcd_settings::EtcdSettings;
 use super::options::Config;
 use super::sources::{Options, variable_name};
 use flags::{Environment, Flags};
+pub use messages::with_etcd_flags;
 use table::Rule;
 
 /// The meaning of a command line of etcd.
@@ -32,14 +34,19 @@ pub enum EtcdCommand {
 
 impl EtcdCommand {
     /// Reads the arguments after the name of the program, the variables, and the file that they name.
-    pub fn parse(args: &[OsString], env: &Environment) -> Result<Self, ConfigError> {
-        let flags = Flags::from_args(args)?;
+    ///
+    /// Errors: a message for the operator, which names the flags of etcd.
+    pub fn parse(args: &[OsString], env: &Environment) -> Result<Self, String> {
+        // These errors quote the arguments, and are therefore not translated.
+        let flags = Flags::from_args(args).map_err(|error| error.to_string())?;
         Ok(if flags.is_on("help") || flags.is_on("h") {
             Self::Help(table::help())
         } else if flags.is_on("version") {
             Self::Version
         } else {
-            Self::Serve(Box::new(translate(flags.merge(env)?, env)?))
+            let config = flags.merge(env).and_then(|flags| translate(flags, env));
+            let config = config.map_err(|error| with_etcd_flags(&error.to_string()))?;
+            Self::Serve(Box::new(config))
         })
     }
 }

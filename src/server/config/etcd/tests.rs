@@ -16,7 +16,7 @@ fn parse(line: &str) -> Result<Config, String> {
     match EtcdCommand::parse(&Vec::from_iter(args.iter().map(OsString::from)), &env) {
         Ok(EtcdCommand::Serve(config)) => Ok(*config),
         Ok(other) => panic!("{other:?}"),
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(error),
     }
 }
 
@@ -109,6 +109,7 @@ fn a_list_without_the_own_name_allows_only_a_restart() {
 fn invalid_and_unsafe_flags_are_refused_by_name() {
     for line in [
         "--nmae=a",
+        "--join=a:1",
         "--name",
         "gateway",
         "ETCD_NAME=a --name=b",
@@ -138,6 +139,31 @@ fn invalid_and_unsafe_flags_are_refused_by_name() {
         );
     }
     parse("--force-new-cluster=0 --proxy=off --bcrypt-cost=10 --host-whitelist=* --discovery=").unwrap();
+}
+
+/// Regression: users could log in with passwords that etcd refuses.
+#[test]
+fn token_options_that_exclude_passwords_are_refused() {
+    for line in [
+        "--auth-token=",
+        "--auth-token=jwt,pub-key=a,sign-method=RS256",
+        "ETCD_AUTH_TOKEN=jwt,pub-key=a,priv-key=",
+        "KVD_AUTH_TOKEN=jwt,pub-key=a",
+    ] {
+        let error = parse(line).unwrap_err();
+        assert!(
+            error.contains("--auth-token") && error.contains("no password"),
+            "{error}"
+        );
+    }
+    parse_file("auth-token: ''", "").unwrap_err();
+    parse("--auth-token=jwt,pub-key=a,priv-key=b,sign-method=RS256").unwrap();
+}
+
+#[test]
+fn errors_name_the_variables_of_options_that_etcd_lacks() {
+    let error = parse("KVD_AUDIT_WRITES=true").unwrap_err();
+    assert!(error.ends_with("needs KVD_AUDIT_LOG"), "{error}");
 }
 
 #[test]

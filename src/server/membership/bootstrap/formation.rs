@@ -297,7 +297,7 @@ impl<'a> Formation<'a> {
                         && ![0, self.config.restore.hash()].contains(&other.restore_hash) =>
                 {
                     exists = exists.or(Some(Obstacle::OptionsDiffer(format!(
-                        "{name} has --restore-from{}. Next: set the same --restore options on both members",
+                        "{name} has --restore-from{}. Next: set the same restore options on both members",
                         self.differences(&other)
                     ))));
                 }
