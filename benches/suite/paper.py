@@ -103,11 +103,19 @@ BENCH = {
     "repetitions": 3,
 }
 SHORT = dict.fromkeys(("ycsb_systems", "scan_systems", "time_systems", "failover_systems"), "none")
+PAPER_SHORT = {
+    "help": "YCSB Load and A-F with 1 GB, on Nezha and on the paper's baseline; under ten minutes",
+    "sizes": "none",
+    "ycsb_systems": "nezha,original:paper",
+    "ycsb_volume": "1GB",
+    "repetitions": 1,
+    # The programs of `make run`.
+    "bin_dir": "target/release",
+}
 MODES = {
     "paper": PAPER,
     "bench": BENCH,
-    "paper-short": PAPER | SHORT | {"help": "loads of 1 GB in values of 16 KiB, gets and scans; ten minutes"}
-    | {"systems": "nezha,original:paper", "sizes": "16KiB", "volume": "1GB"},
+    "paper-short": PAPER | SHORT | PAPER_SHORT,
     "bench-short": BENCH | SHORT | {"help": "etcd's client with values of 256 B; seven minutes"}
     | {"sizes": "none", "etcd_sizes": "256"},
 }
@@ -395,10 +403,10 @@ def measure(options, results, fixed):
     if not turns:
         raise Failed(f"no turns in mode {options.mode}: choose systems and sizes for the parts of --only")
     # Fail now if a program is missing, or if the memory cannot be limited.
-    for name in ("kvctl", "ycsb"):
-        suite.program(name)
+    suite.program("kvctl")
     for system in {turn.system for turn in turns} - {RAW}:
-        suite.cluster(system)
+        if suite.cluster(system).driver != "nezha":
+            suite.program("ycsb")
     if "scan" in parts:
         suite.program("h2load")
     if parts & {"memory", "scan"}:

@@ -3,6 +3,7 @@
 The tests start no store. `report/testdata/bench.jsonl` contains invented results.
 """
 
+import collections
 import contextlib
 import importlib.util
 import io
@@ -23,6 +24,7 @@ from report import claims, figures, tables
 from results import Results
 
 RECORDED = pathlib.Path(__file__).parent / "report/testdata/bench.jsonl"
+PUBLISHED = pathlib.Path(__file__).parents[1] / "results/paper.jsonl"
 ONLY_SIZES = "--time-systems none --failover-systems none --etcd-sizes none --repetitions 2".split()
 LATENCY = {"latency_us": {"p99": 1}}
 HAS_PLOTS = all(map(importlib.util.find_spec, ("jinja2", "matplotlib")))
@@ -61,6 +63,12 @@ class Turns(unittest.TestCase):
         self.assertTrue(volumes[0] >= 2e9 and min(volumes[1:]) >= 4e9, volumes)
         memory = plan.keys_of(chosen, Turn("memory", "nezha", 16384, 0))
         self.assertGreater(memory * 16384, chosen.memory_limit)
+
+    def test_paper_short_runs_ycsb_with_the_programs_of_make_run(self):
+        chosen = options("paper-short")
+        turns = [(turn.part, turn.system) for turn in plan.turns_of(chosen)]
+        self.assertEqual(turns, [("ycsb", "nezha"), ("ycsb", "original:paper")])
+        self.assertEqual(chosen.bin_dir.name, "release")
 
     def test_scans_of_large_rows_have_fewer_clients(self):
         chosen = options("bench")
@@ -284,11 +292,12 @@ class Parts(unittest.TestCase):
         if name == "h2load":
             self.limited.append(self.cluster.join is self.limit.join)
             return f"traffic: 2GB ({2 << 30}) total, 9B (9) headers, 1GB ({self.scanned}) data"
-        if name == "kvctl":
+        if arguments[0] == "gc":
             if "run" in arguments:
                 self.cluster.written.return_value = [200]
             return json.dumps([{"job": self.jobs and self.jobs.pop()}])
-        self.loads.append(tuple(arguments[arguments.index(flag) + 1] for flag in ("--threads", "--members")))
+        values = dict(zip(arguments, arguments[1:]))
+        self.loads.append((values["--threads"], values.get("--members")))
         self.cluster.written.return_value = [100]
         result = dict.fromkeys("ops_per_second seconds bytes_put bytes_read client_cpu_seconds".split(), 100)
         result |= {"ops": 1 << 30, "series": [{"at": 1, "ops": 1}], "errors": {}, "processes": [{"cpu_us_per_op": 7, "rss_peak_bytes": 1}]}
@@ -310,6 +319,7 @@ class Parts(unittest.TestCase):
             self.assertEqual(self.cluster.options, expected)
 
     def test_the_first_table_has_the_client_of_etcd(self):
+        self.cluster.driver = "etcd"
         ours, theirs = (self.turn("bench", "etcd", system) for system in plan.ETCD_SYSTEMS)
         self.assertEqual(self.loads[1:5], [(128, "all"), (1, "leader"), (1, "leader"), (128, "all")])
         self.assertNotIn("written_with_manual_gc", ours)
@@ -377,6 +387,30 @@ class Page(unittest.TestCase):
         self.assertRegex(page.split("<img")[1], '^ alt="The paper.*s three results"')
         for outside in ["http://", "https://", "<script", "src=\"/", "@import"]:
             self.assertNotIn(outside, page)
+
+    def test_a_system_has_one_style_in_all_plots(self):
+        from matplotlib.colors import to_hex
+
+        from report import plots
+
+        published = figures.Figures(Results(PUBLISHED).lines)
+        styles = collections.defaultdict(set)
+        for draw in (plots.main_results, plots.ratios, plots.ycsb):
+            for bars, label in zip(*draw(published).axes[0].get_legend_handles_labels()):
+                for bar in getattr(bars, "patches", []):
+                    styles[label.removeprefix("Nezha over ")].add((to_hex(bar.get_facecolor()), bar.get_hatch() or ""))
+        for drawn in plots.throughput(published).axes[0].lines:
+            self.assertEqual([colour for colour, _ in styles[drawn.get_label()]], [to_hex(drawn.get_color())])
+        self.assertEqual(len(set.union(*styles.values())), len(styles), styles)
+
+    def test_ycsb_alone_has_one_table_and_one_plot_that_state_the_volume(self):
+        from report import plots
+
+        ycsb = figures.Figures([line for line in Results(PUBLISHED).lines if line.get("part", "ycsb") == "ycsb"])
+        (table,) = tables.tables(ycsb)
+        (plot,) = filter(None, (draw(ycsb) for _, draw in plots.PLOTS.values()))
+        for text in (table.note, plot.texts[0].get_text()):
+            self.assertIn("2 GB in values of 16 KiB; the paper loads 100 GB", text)
 
     def test_the_ratio_is_plotted_over_the_volume(self):
         from report import plots

@@ -53,6 +53,7 @@ class ScaleTest(unittest.TestCase):
             self.assertEqual(self.run_in(folder, "--keys", "50000,20000")[0], [(0, 20_000), (20_000, 50_000)])
             runs, shown = self.run_in(folder, "--keys", "20000,30000,60000")
             self.assertEqual(runs, [(0, 30_000), (30_000, 60_000)])
+            shown = " ".join(shown.split())
             self.assertIn("| keys | 20,000 | 30,000 | 50,000 | 60,000 |", shown)
             self.assertIn("| server CPU per get, us | 40.00 | 60.00 | 100 | 120 |", shown)
             self.assertIn("| hit rate of the index cache | - | - | - | - |", shown)

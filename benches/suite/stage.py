@@ -114,11 +114,16 @@ class Stage:
         """Runs one phase of YCSB; returns its JSON, with the latencies of each series in `latency_us`."""
         self.check_disk()
         warmup = self.options.warmup if warmup is None else warmup
-        arguments = [*phase, "--json", "--driver", cluster.driver, "--members", cluster.members]
+        # A system that stalls still has a throughput. The report names the phases with errors.
+        arguments = [*phase, "--json", "--allow-failures"]
         arguments += ["--threads", clients, "--warmup", warmup, "--connections", self.options.connections]
         arguments += ["--pids", ",".join(map(str, cluster.pids()))]
         arguments += [f"-p{name}={value}" for name, value in properties.items()]
-        result = self.json("ycsb", arguments, cluster, timeout=properties["maxexecutiontime"] + warmup + 180)
+        if cluster.driver == "nezha":
+            program, command = "kvctl", ["bench", "ycsb"]
+        else:
+            program, command = "ycsb", ["--driver", cluster.driver, "--members", cluster.members]
+        result = self.json(program, command + arguments, cluster, timeout=properties["maxexecutiontime"] + warmup + 180)
         return result | {"latency_us": {name: op["latency_us"] for name, op in result["operations"].items()}}
 
     def load(self, cluster, operation, size, clients, seconds, keys=UNLIMITED, warmup=None, **properties):
@@ -186,6 +191,7 @@ def figures_of(result):
         "client_cpu_us": result["client_cpu_seconds"] * 1e6 / max(result["ops"], 1),
         "rss_peak": max((process["rss_peak_bytes"] for process in result["processes"]), default=None),
         "errors": sum(result["errors"].values()),
+        "seed": result.get("seed"),
     }
 
 

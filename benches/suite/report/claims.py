@@ -54,6 +54,9 @@ def mean_ratios(figures, op, above="nezha", below="original"):
 
 def of_the_paper(figures):
     """Returns a table of the paper's averages and ours. None without results."""
+    if not figures.sizes() and not figures.sizes("scan"):
+        # YCSB alone has one value size, and the claims are averages over five.
+        return None
     rows = []
     for op, above, below, claim in PAPER:
         ours = mean_ratios(figures, op, above, below)

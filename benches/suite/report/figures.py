@@ -5,6 +5,7 @@ both systems ran within minutes of each other. Tables show the median and the ex
 """
 
 import dataclasses
+import itertools
 import math
 
 from clusters import NODES
@@ -73,12 +74,23 @@ class Figures:
 
     def short_phases(self):
         """Returns the names of the phases in the tables that were too short to publish."""
+
+        def is_short(turn, name, op):
+            return op.get("seconds", turn["seconds"]) < PUBLISHED_SECONDS and (name != "load" or turn["part"] == "ycsb")
+
+        return self.phase_names(is_short)
+
+    def phases_with_errors(self):
+        """Returns the names of the phases in which requests failed."""
+        return self.phase_names(lambda _turn, _name, op: op.get("errors"))
+
+    def phase_names(self, condition):
         return sorted({
             f"{part} {size_name(size)} {system} {name}"
             for (part, system, size), cell in self.cells.items()
             for turn in cell.values()
             for name, op in turn.get("ops", {}).items()
-            if op.get("seconds", turn["seconds"]) < PUBLISHED_SECONDS and (name != "load" or part == "ycsb")
+            if condition(turn, name, op)
         })
 
     def systems(self, part="sizes"):
@@ -183,8 +195,11 @@ class Table:
     rows: list
 
     def markdown(self):
-        head, *rows = (f"| {' | '.join(row)} |" for row in (self.columns, *self.rows))
-        rule = "|" + "---|" * len(self.columns)
+        """Returns the table with aligned columns, so that it is also readable on a terminal."""
+        lines = [self.columns, *self.rows]
+        widths = [max(map(len, column)) for column in itertools.zip_longest(*lines, fillvalue="")]
+        head, *rows = (f"| {' | '.join(map(str.ljust, line, widths))} |" for line in lines)
+        rule = "|" + "".join("-" * (width + 2) + "|" for width in widths)
         return "\n".join([f"\n### {self.title}\n", self.note, "", head, rule, *rows])
 
 

@@ -1,21 +1,22 @@
 """Draws the plots of a results file as SVG and PNG."""
 
-import itertools
+import math
 
 import matplotlib.pyplot as plt
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
 from clusters import NODES
-from plan import ETCD_SYSTEMS, PHASES, RAW
-from report.claims import MAIN_RESULTS, SETTINGS, mean_ratios, source_of, under
+from plan import ETCD_SYSTEMS, RAW
+from report.claims import MAIN_RESULTS, SETTINGS, mean_ratios, of_the_paper, source_of, under
 from report.figures import highest, latency, median_of_turns, of
 from report.page import Section, svg
-from report.tables import ETCD_PHASES, TITLES
+from report.tables import ETCD_PHASES, TITLES, WORKLOADS, ycsb_conditions
 from units import MIB, median, size_name
 
 # Okabe and Ito's palette, which suits any kind of colour vision. Markers distinguish systems without colour.
 STYLES = {
     "nezha": ("#0072B2", "o"),
+    "nezha-etcd": ("#0072B2", "o"),
     "nezha-nogc": ("#009E73", "s"),
     "original": ("#D55E00", "^"),
     "original-synced": ("#8C510A", "P"),
@@ -34,7 +35,7 @@ NAMES = {
 }
 SETTING_NAMES = {"paper": " (untuned)", "tuned": " (tuned)"}
 PUBLISHED = "published result, with 100 GB and no syncs"
-SHADES = ("#56B4E9", "#0072B2", "#E69F00")
+PUBLISHED_COLOUR = "#999999"
 OTHER = ("#000000", "h")
 QUANTILES = {"p50": "50", "p90": "90", "p99": "99", "p999": "99.9", "max": "max"}
 # Value size of the plots that show only one.
@@ -58,6 +59,17 @@ def style(system):
     name, _, settings = system.partition(":")
     colour, marker = STYLES.get(name, OTHER)
     return {"color": colour, "marker": marker, "linestyle": "--" if settings == "paper" else "-"}
+
+
+def bar_style(system):
+    """Returns the colour of the engine, hatched for the paper's settings. A ratio has the style of its divisor."""
+    hatch = "////" if system.endswith(":paper") else ""
+    return {"color": style(system)["color"], "hatch": hatch, "edgecolor": "white"}
+
+
+def shades(count):
+    """Returns colours for series that are not systems, from light to dark. No system is purple."""
+    return [plt.get_cmap("Purples")(0.3 + 0.7 * (at + 1) / count) for at in range(count)]
 
 
 def name_of(system):
@@ -176,15 +188,18 @@ def amplification(figures):
 def main_results(figures):
     """Plots the paper's three results next to the measured means."""
     ours = {op: means for op in MAIN_RESULTS if any(means := mean_ratios(figures, op))}
-    if not ours:
+    if not ours or not of_the_paper(figures):
         return None
     figure, axes = panels(len(ours), width=3.4)
     for axis, (op, means) in zip(axes, ours.items()):
-        axis.bar_label(axis.bar(0, MAIN_RESULTS[op], color="#999999", label=PUBLISHED), fmt="%.4g")
-        bars = [bar for bar in zip(means, SETTINGS.values(), SHADES) if bar[0]]
-        for x, (mean, (above, below), colour) in enumerate(bars, 1):
+        axis.bar_label(axis.bar(0, MAIN_RESULTS[op], color=PUBLISHED_COLOUR, label=PUBLISHED), fmt="%.4g")
+        bars = [bar for bar in zip(means, SETTINGS.values()) if bar[0]]
+        for x, (mean, (above, below)) in enumerate(bars, 1):
             label = f"{name_of(under('nezha', above))} over {name_of(under('original', below))}"
-            bar = axis.bar(x, mean.middle, yerr=error_bars([mean]), capsize=3, color=colour, label=label)
+            marks = bar_style(under("original", below))
+            if above == "paper":
+                marks["hatch"] = "xxxx"
+            bar = axis.bar(x, mean.middle, yerr=error_bars([mean]), capsize=3, label=label, **marks)
             axis.bar_label(bar, fmt="%.2f", padding=2)
         axis.axhline(1, color="black", linewidth=0.8)
         axis.margins(y=0.1)
@@ -199,14 +214,14 @@ def next_to_etcd(figures):
     if not sizes:
         return None
     figure, (axis,) = panels(1, width=10)
-    for at, (size, colour) in enumerate(zip(sizes, itertools.cycle(SHADES))):
+    for at, (size, colour) in enumerate(zip(sizes, shades(len(sizes)))):
         found = [figures.ratio("etcd", *ETCD_SYSTEMS, size, of(phase, "rate")) for phase in ETCD_PHASES]
         xs = [x + (at - (len(sizes) - 1) / 2) * 0.8 / len(sizes) for x, ratio in enumerate(found) if ratio]
         found = list(filter(None, found))
         style_ = {"color": colour, "capsize": 2, "label": f"values of {size_name(size)}"}
         bars = axis.bar(xs, [ratio.middle for ratio in found], 0.75 / len(sizes), yerr=error_bars(found), **style_)
         axis.bar_label(bars, fmt="%.1f", padding=2)
-    axis.axhline(1, color="black", linewidth=0.8, label="etcd")
+    axis.axhline(1, color=style("etcd")["color"], linewidth=0.8, label="etcd")
     axis.set_xticks(range(len(ETCD_PHASES)), ["\n".join(names).replace(" on ", "\non ") for names in ETCD_PHASES.values()])
     axis.set_ylabel("throughput of Nezha divided by that of etcd")
     axis.grid(axis="x", visible=False)
@@ -223,19 +238,22 @@ def over_volume(figures):
     if not (figure := by_size(figures, wanted, empty_panels=2)):
         return None
     for axis, below in zip(figure.axes, ("original:paper", "original:tuned")):
-        for size in figures.sizes():
+        for size, colour in zip(figures.sizes(), shades(len(figures.sizes()))):
             for turn in list(figures.turns("sizes", below, size).values())[:1]:
                 steps = range(len(turn["progress"]))
                 found = [figures.ratio("sizes", below, "nezha", size, lambda turn: turn["progress"][at]) for at in steps]
                 volumes = [turn["keys"] * size / 1e9 * (at + 1) / len(steps) for at in steps]
-                axis.plot(volumes, [ratio and ratio.middle for ratio in found], label=size_name(size))
-        axis.axhline(MAIN_RESULTS["put"], color="black", linestyle=":", label="published, 100 GB")
+                axis.plot(volumes, [ratio and ratio.middle for ratio in found], color=colour, label=size_name(size))
+        axis.axhline(MAIN_RESULTS["put"], color=PUBLISHED_COLOUR, linestyle=":", label="published, 100 GB")
         axis.set(title=f"Nezha over\n{name_of(below)}", xlabel="loaded so far, GB", ylabel="relative throughput", ylim=(0, None))
     figure.axes[0].legend(fontsize=7, loc="lower right")
     return figure
 
 
 def error_bars(spreads):
+    """Returns the distances to the extremes, or None for single turns."""
+    if all(math.isclose(each.low, each.high) for each in spreads):
+        return None
     return [[each.middle - each.low for each in spreads], [each.high - each.middle for each in spreads]]
 
 
@@ -254,13 +272,12 @@ def ratios(figures):
             points = [(x + (at - (len(settings) - 1) / 2) * 0.4, ratio) for x, ratio in points if ratio]
             middles = [ratio.middle for _, ratio in points]
             reach = error_bars([ratio for _, ratio in points])
-            colour, hatch = ("#E69F00", "//") if name == "paper" else ("#0072B2", "")
             axis.bar(
                 [x for x, _ in points], middles, 0.38, yerr=reach, label=f"Nezha over {name_of(below)}",
-                color=colour, hatch=hatch, edgecolor="white",
+                **bar_style(below),
                 error_kw={"elinewidth": 1, "capsize": 2, "ecolor": "#333333"},
             )
-        axis.axhline(MAIN_RESULTS[op], color="#D55E00", linestyle="--", lw=1.5, label=PUBLISHED)
+        axis.axhline(MAIN_RESULTS[op], color=PUBLISHED_COLOUR, linestyle="--", lw=1.5, label=PUBLISHED)
         axis.axhline(1, color="black", linewidth=0.8)
         axis.set_xticks(range(len(sizes)), [size_name(size) for size in sizes], rotation=45, ha="right")
         axis.set_title(title.capitalize())
@@ -293,25 +310,21 @@ def percentiles(figures):
 
 
 def ycsb(figures):
-    sizes, systems = figures.sizes("ycsb"), figures.systems("ycsb")
-    if not systems:
+    """Plots each workload on its own scale, because a scan takes as long as dozens of gets."""
+    if not (systems := figures.systems("ycsb")):
         return None
-    phases = ["load", *sorted(PHASES["ycsb"])]
-    figure, (axis,) = panels(1, width=11)
-    width = 0.85 / len(systems)
-    for at, system in enumerate(systems):
-        rates = [figures.middle("ycsb", system, sizes[0], of(phase, "rate")) or 0 for phase in phases]
-        offset = (at - (len(systems) - 1) / 2) * width
-        hatch = "////" if system.endswith(":paper") else ""
-        places = [x + offset for x in range(len(phases))]
-        colour = style(system)["color"]
-        axis.bar(places, rates, width, label=name_of(system), color=colour, hatch=hatch, edgecolor="white", lw=0.3)
-    axis.set_xticks(range(len(phases)), ["Load"] + [phase.upper() for phase in phases[1:]])
-    axis.set_ylabel("operations per second")
-    axis.set_title(f"YCSB, values of {size_name(sizes[0])}")
-    axis.grid(axis="x", visible=False)
-    plain(axis)
-    legend_below(figure, [axis])
+    size = figures.sizes("ycsb")[0]
+    figure, axes = panels(len(WORKLOADS), width=max(1.5, 0.6 * len(systems)), height=3)
+    for axis, (phase, title) in zip(axes, WORKLOADS.items()):
+        for x, system in enumerate(systems):
+            rate = figures.middle("ycsb", system, size, of(phase, "rate")) or 0
+            bar = axis.bar(x, rate, label=name_of(system), **bar_style(system))
+            axis.bar_label(bar, [f"{rate:,.0f}"], padding=2)
+        axis.margins(y=0.12)
+        axis.set(xlabel=title, xticks=[], yticks=[])
+    axes[0].set_ylabel("operations per second")
+    figure.suptitle(f"YCSB with {ycsb_conditions(figures)}. Each workload has its own scale.")
+    legend_below(figure, axes)
     return figure
 
 
@@ -366,8 +379,8 @@ def many_keys(figures):
     keys = [line["keys"] for line in lines]
     figure, (cost, resident) = panels(2)
     for op, field, when, marks in [
-        ("get", "memory_loaded", "after the load", {"color": "#0072B2", "marker": "o"}),
-        ("put", "memory_read", "after the gets", {"color": "#D55E00", "marker": "^"}),
+        ("get", "memory_loaded", "after the load", style("nezha")),
+        ("put", "memory_read", "after the gets", style("nezha") | {"marker": "^"}),
     ]:
         times = [median_of_turns(line, op, lambda turn: turn["cpu_us"]) for line in lines]
         cost.plot(keys, times, label=f"{op}s", **marks)

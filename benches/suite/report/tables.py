@@ -1,6 +1,6 @@
 """Creates the tables of the results of paper.py, for the terminal and for the report."""
 
-from plan import ETCD_SYSTEMS, PHASES, RAW, request_kind
+from plan import ETCD_SYSTEMS, RAW, request_kind
 from report import claims
 from report.figures import Spread, Table, by_system, highest, latency, of, text_of
 from units import number, size_name
@@ -14,6 +14,15 @@ ETCD_PHASES = {
     "get": ("Linearizable gets", MANY),
     "put-one": ("Puts", ONE),
     "get-one": ("Linearizable gets", ONE),
+}
+WORKLOADS = {
+    "load": "Load: inserts",
+    "a": "A: 50 % updates",
+    "b": "B: 5 % updates",
+    "c": "C: only reads",
+    "d": "D: latest keys",
+    "e": "E: short scans",
+    "f": "F: read-modify-write",
 }
 FULL_SCANS = {"scan": "Full scan from the disk", "scan-cached": "Full scan from the page cache"}
 
@@ -192,22 +201,32 @@ def raw_tables(figures):
     )
 
 
+def ycsb_conditions(figures):
+    """Returns the sentence that states the volume of YCSB, for its table and its plot."""
+    size = figures.sizes("ycsb")[0]
+    keys = figures.middle("ycsb", figures.systems("ycsb")[0], size, lambda turn: turn["keys"])
+    return f"{keys * size / 1e9:.3g} GB in values of {size_name(size)}; the paper loads 100 GB"
+
+
 def ycsb(figures):
     """Returns a table of the operations per second of YCSB Load and A to F."""
-    sizes = figures.sizes("ycsb")
-    rows = []
-    for system in figures.systems("ycsb"):
-        cells = []
-        for phase in ("load", *sorted(PHASES["ycsb"])):
-            rate = figures.middle("ycsb", system, sizes[0], of(phase, "rate"))
-            ratio = figures.ratio("ycsb", "nezha", system, sizes[0], of(phase, "rate"))
-            cells.append(number(rate) + (f" ({ratio.middle:.2f})" if ratio and system != "nezha" else ""))
-        rows.append([system] + cells)
-    if not rows:
+    if not (systems := figures.systems("ycsb")):
         return None
-    note = f"Values of {size_name(sizes[0])}, medians. In brackets: nezha divided by the system."
-    columns = ["system", "Load", *(name.upper() for name in sorted(PHASES["ycsb"]))]
-    return Table("YCSB, operations per second", note, columns, rows)
+    size = figures.sizes("ycsb")[0]
+
+    def cell(system, phase):
+        rate = figures.middle("ycsb", system, size, of(phase, "rate"))
+        ratio = figures.ratio("ycsb", "nezha", system, size, of(phase, "rate"))
+        return number(rate) + (f" ({ratio.middle:.2f})" if ratio and system != "nezha" else "")
+
+    rows = [[title, *(cell(system, phase) for system in systems)] for phase, title in WORKLOADS.items()]
+    amplification = [number(figures.middle("ycsb", system, size, highest("written"))) for system in systems]
+    rows.append(["Bytes written per byte loaded", *amplification])
+    note = (
+        f"{ycsb_conditions(figures)}. In brackets: nezha divided by the system. "
+        f"Turns per system: {len(figures.turns('ycsb', systems[0], size))}."
+    )
+    return Table("YCSB, operations per second", note, ["workload", *systems], rows)
 
 
 def memory(figures):

@@ -15,6 +15,8 @@ def write(results, tables, method, directory):
     if short := figures.short_phases():
         summary.append(f"{len(short)} phases took less than ten seconds, such as {', '.join(short[:3])}.")
         summary.append("Raise --seconds, --volume or --ycsb-volume before you publish their results.")
+    if with_errors := figures.phases_with_errors():
+        summary.append(f"Requests failed in these phases, and do not count as throughput: {', '.join(with_errors)}.")
     if figures.failures:
         summary.append(f"{len(figures.failures)} turns failed and have no results.")
     summary.append("Compare ratios, not absolute figures, with other machines.")
