@@ -101,6 +101,30 @@ impl Relay {
             Some(_) => return Box::new(error),
         };
         let member = format!("{} at {}", member.node.name, member.node.peer_addr);
-        errors::member_unreachable(&self.name, &member, &cause)
+        let mut unreachable = errors::member_unreachable(&self.name, &member, &cause);
+        if may_have_run(status) {
+            unreachable.proposed = None;
+        }
+        unreachable
+    }
+}
+
+/// Whether the addressee may have run a call although `status` has arrived instead of its response.
+fn may_have_run(status: &Status) -> bool {
+    let is_refused = status.code() == Code::Unimplemented || ApiError::from_status(status).reason.is_some();
+    !is_refused && !errors::is_connect_error(status)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Regression: kvctl reported "nothing was changed" after a relayed `gc pause` without a response.
+    #[test]
+    fn a_call_without_a_response_may_have_run() {
+        assert!(may_have_run(&Status::deadline_exceeded("")));
+        assert!(!may_have_run(&Status::unimplemented("")));
+        let refusal = Status::from(errors::wrong_member("n1", "is member 1"));
+        assert!(!may_have_run(&refusal));
     }
 }
