@@ -143,6 +143,10 @@ pub struct BackupSource {
     members: Vec<MemberConnection>,
     /// All members again, through an endpoint that has responded. Their own addresses may be unreachable.
     relayed: Vec<MemberConnection>,
+    /// Id of the last selected member.
+    selected_id: Option<u64>,
+    /// The last choice of the next selection. The order of `members` does not affect the relayed members.
+    skipped_id: Option<u64>,
     next_discovery: Instant,
 }
 
@@ -157,6 +161,8 @@ impl BackupSource {
             },
             members: Vec::new(),
             relayed: Vec::new(),
+            selected_id: None,
+            skipped_id: None,
             next_discovery: Instant::now(),
         };
         for endpoint in &context.endpoints {
@@ -181,6 +187,7 @@ impl BackupSource {
     /// Makes the last selected member the last choice. Its files may be corrupt.
     pub fn skip_member(&mut self) {
         self.members.rotate_left(1);
+        self.skipped_id = self.selected_id;
     }
 
     /// Returns a member that has all acknowledged writes; if possible, one that `is_preferred`.
@@ -199,6 +206,8 @@ impl BackupSource {
             selected = self.ask_members(after, is_preferred).await;
         }
         let selected = selected.inspect_err(|_| self.skip_member())?;
+        self.selected_id = selected.member.reader.member_id();
+        self.skipped_id = None;
         self.members
             .sort_by_key(|member| member.endpoint != selected.member.endpoint);
         Ok(selected)
@@ -216,9 +225,15 @@ impl BackupSource {
         });
         let mut responses = FuturesUnordered::from_iter(requests);
         let (mut fallback, mut refusal, mut failures) = (None, None, Vec::new());
+        let mut skipped = None;
         while let Some(response) = responses.next().await {
             match response {
-                Ok(candidate) if is_preferred(&candidate) => return Ok(candidate),
+                Ok(candidate) if is_preferred(&candidate) => {
+                    if candidate.member.reader.member_id() != self.skipped_id {
+                        return Ok(candidate);
+                    }
+                    skipped = skipped.or(Some(candidate));
+                }
                 Ok(candidate) => fallback = fallback.or(Some(candidate)),
                 Err(ClientError::Unavailable { failures: more }) => failures.extend(more),
                 Err(error) => refusal = Some(error),
@@ -227,7 +242,9 @@ impl BackupSource {
         // The relayed calls repeat the failure of their endpoint.
         let mut endpoints = HashSet::new();
         failures.retain(|failure| endpoints.insert(failure.endpoint.clone()));
-        fallback.ok_or(refusal.unwrap_or(ClientError::Unavailable { failures }))
+        skipped
+            .or(fallback)
+            .ok_or(refusal.unwrap_or(ClientError::Unavailable { failures }))
     }
 
     /// Replaces the advertised addresses by those that `member` knows.
