@@ -6,6 +6,7 @@ use crate::{
     driver::Driver,
     errors::BenchError,
     runner::{self, settings::gather},
+    workload::BUILT_IN,
     workload::properties::Properties,
 };
 
@@ -37,6 +38,16 @@ impl Benchmark {
     pub fn new(mut args: YcsbArgs, driver: &str, endpoints: Vec<String>) -> Result<Benchmark, BenchError> {
         let mut properties = gather(&args)?;
         if let Some(database) = properties.text("db").filter(|database| database != driver) {
+            // Otherwise, `run e` would measure the default workload.
+            let name = database.to_lowercase();
+            if BUILT_IN
+                .iter()
+                .any(|&(letter, file, _)| name == letter || name.ends_with(file))
+            {
+                return Err(BenchError::Usage(format!(
+                    "{database} is not a database: select a workload with --workload LETTER or -P FILE"
+                )));
+            }
             nezha_support::errln!("note: the database name {database} has no effect: the driver is {driver}");
         }
         for (name, option) in TLS_PROPERTIES {
@@ -118,6 +129,14 @@ fn select_endpoints(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_workload_in_place_of_the_database_is_refused() {
+        for line in ["run E", "load workloads/workloada"] {
+            let error = Benchmark::parse(line).unwrap_err();
+            assert!(error.to_string().contains("is not a database"), "{error}");
+        }
+    }
 
     #[test]
     fn properties_of_the_etcd_driver_take_effect_or_are_refused() {

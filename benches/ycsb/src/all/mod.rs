@@ -63,7 +63,10 @@ pub(crate) async fn run<D: Driver>(given: &Benchmark, drivers: Vec<D>) -> anyhow
     let driver = drivers.first().context("there is no connection")?.clone();
     let mut prefix = Prefix::new(driver, &settings.workload.layout, given.args.op_timeout);
     prefix.check_empty().await?;
-    let advice = format!("delete the records with: {}", prefix.delete_command());
+    let advice = format!(
+        "delete the records with: {}",
+        prefix.delete_command(&given.endpoints)
+    );
     nezha_support::errln!("if interrupted, {advice}");
 
     let mut rows = Vec::new();
@@ -135,7 +138,12 @@ async fn measure<D: Driver>(
     drivers: Vec<D>,
     rows: &mut Vec<Row>,
 ) -> anyhow::Result<()> {
-    for (index, (_, title)) in PHASES.into_iter().enumerate() {
+    let distribution = benchmark.properties.text("requestdistribution");
+    let reads_latest = distribution.is_none_or(|name| name == "latest");
+    for (index, (_, mut title)) in PHASES.into_iter().enumerate() {
+        if !reads_latest {
+            title = title.trim_end_matches(", read latest");
+        }
         nezha_support::errln!("[{}/{}] {title}", index + 1, PHASES.len());
         let phase = phase_of(&benchmark, index);
         let (settings, _) = Settings::resolve(&phase)?;

@@ -60,11 +60,12 @@ impl<'l, D: Driver> Prefix<'l, D> {
         }
     }
 
-    /// Returns the shell command that deletes the range.
-    pub(super) fn delete_command(&self) -> String {
+    /// Returns the shell command that deletes the range in the cluster of `endpoints`.
+    pub(super) fn delete_command(&self, endpoints: &[String]) -> String {
         format!(
-            "kvctl del --prefix '{}:'",
-            self.layout.table.replace('\'', r"'\''")
+            "kvctl del --prefix '{}:' --endpoints '{}'",
+            self.layout.table.replace('\'', r"'\''"),
+            endpoints.join(",")
         )
     }
 }
