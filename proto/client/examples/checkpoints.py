@@ -6,6 +6,7 @@ docs/using/grpc.md shows how to generate the package `nezha`.
 
 import collections
 import itertools
+import logging
 import secrets
 import sys
 import time
@@ -107,7 +108,7 @@ class Client:
         return etcd.TxnResponse.FromString(response)
 
     def watch(self, prefix, revision):
-        """Yields each change of the keys with a prefix once and in order, from a revision above 0 on."""
+        """Yields each change of the keys with a prefix once and in order. Starts at `revision`, which must exceed 0."""
         create = etcd.WatchCreateRequest(
             key=prefix, range_end=prefix_end(prefix), start_revision=revision, progress_notify=True
         )
@@ -179,6 +180,7 @@ class Client:
         is_temporary = error.code().name in ("UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED")
         if reason(error) and not is_temporary:
             raise error
+        logging.info("call failed, retrying at the next member: %s", error.details())
         self.members.rotate(-1)
         time.sleep(RETRY_DELAY)
 
@@ -202,4 +204,5 @@ def prefix_end(prefix):
 if __name__ == "__main__":
     if len(sys.argv) != 2:
         sys.exit(__doc__)
+    logging.basicConfig(level=logging.INFO)
     main(sys.argv[1].split(","))
