@@ -50,7 +50,7 @@ impl Relay {
         call: &CallContext,
         decode: Decode,
     ) -> Reply<AnyMessage> {
-        let slot = call.account.limits.acquire(Limit::ForwardedCalls, 1);
+        let slot = call.account.limits.acquire(Limit::RelayedCalls, 1);
         let _slot = call
             .wait_for("the earlier calls of this connection", slot)
             .await?;

@@ -20,6 +20,8 @@ pub enum Limit {
     /// Proposals for which apply reads key ranges. Their cost does not depend on their size, and the writes
     /// of all other clients wait for them. Also a limit of each user.
     RangeWrites,
+    /// Calls that are relayed to another member. A hung member must not block the calls to the leader.
+    RelayedCalls,
     /// Calls that are forwarded to the leader.
     ForwardedCalls,
     /// Bytes that the large ones of these calls send before the leader admits them.
@@ -40,6 +42,7 @@ const CAPACITIES: [u32; LIMITS] = {
     all[Limit::Hashes as usize] = 2;
     all[Limit::ProposedBytes as usize] = 34 << 20;
     all[Limit::RangeWrites as usize] = 8;
+    all[Limit::RelayedCalls as usize] = 256;
     all[Limit::ForwardedCalls as usize] = 256;
     all[Limit::ForwardedBytes as usize] = 32 << 20;
     all[Limit::SharedStreamBytes as usize] = 512 << 10;

@@ -4,10 +4,13 @@
 use etcd_client::{Client, Compare, CompareOp, DeleteOptions, PutOptions, Txn, TxnOp, TxnOpResponse};
 use nezha_api::codec::SizedCodec;
 use nezha_api::etcd::DefragmentResponse;
+use nezha_api::v1::StatusRequest;
+use nezha_api::v1::maintenance_service_client::MaintenanceServiceClient;
 use nezha_client::Dialer;
-use nezha_jepsen::cluster::{Cluster, Conn, Node, block_on};
+use nezha_jepsen::cluster::{Cluster, Conn, Node, SERVING_PATIENCE, block_on, eventually};
 use prost::Message;
 use prost_reflect::DescriptorPool;
+use rustix::process::Signal;
 use tonic::client::Grpc;
 use tonic::{Code, Request, Status};
 
@@ -202,5 +205,38 @@ fn a_forwarded_write_with_a_large_response_runs_once() {
             .delete("key", Some(DeleteOptions::new().with_prev_key()))
             .await;
         assert_eq!(deleted.unwrap().prev_kvs()[0].version(), 6);
+    });
+}
+
+/// Regression: relayed calls to a hung member took all slots of the calls to the leader.
+#[test]
+fn calls_for_a_hung_member_block_no_write() {
+    let mut cluster = Cluster::serving_steadily(3);
+    block_on(async {
+        let leader = cluster.leader().await;
+        let hung = (leader + 1) % 3;
+        let hung_id = cluster.status(hung).await.header.unwrap().node_id;
+        let follower = cluster.nodes[(leader + 2) % 3].conn();
+        follower.put_surely("key", "before").await;
+        cluster.nodes[hung].process().signal(Signal::STOP);
+        // Repeats, because a slow disk can also delay the puts until the relayed calls fail.
+        eventually("puts during relayed calls", SERVING_PATIENCE, || async {
+            let mut relayed = tokio::task::JoinSet::new();
+            for _ in 0..300 {
+                let mut client = MaintenanceServiceClient::new(follower.channel());
+                let mut request = Request::new(StatusRequest::default());
+                request.metadata_mut().insert("nezha-to", hung_id.into());
+                relayed.spawn(async move { client.status(request).await });
+            }
+            // The first puts may overtake the relayed calls.
+            for _ in 0..3 {
+                follower.put_surely("key", "after").await;
+            }
+            match relayed.try_join_next() {
+                None => Ok(()),
+                Some(ended) => Err(format!("the puts have waited for {ended:?}")),
+            }
+        })
+        .await;
     });
 }
