@@ -20,6 +20,9 @@ LOSS_INTERVAL = 5
 
 
 class LostResponse(grpc.RpcError):
+    def details(self):
+        return "the test has dropped the response"
+
     def code(self):
         return grpc.StatusCode.UNAVAILABLE
 
