@@ -83,7 +83,7 @@ GRPCURL = Need("grpcurl, or conda, which installs it", "PATH=target/grpcurl/bin:
 GRPC_PYTHON = Need("grpcio-tools and grpcio-status from PyPI", "target/grpc-python/bin/python -c 'import grpc, grpc_status, grpc_tools'")
 GRPC_PLUGINS = Need(
     "the packages protoc-gen-go, protoc-gen-go-grpc and protobuf-compiler-grpc-java-plugin",
-    "hash protoc protoc-gen-go protoc-gen-go-grpc grpc_java_plugin",
+    "hash protoc protoc-gen-go-grpc grpc_java_plugin && PATH=target/protoc-gen-go/usr/bin:$PATH protoc-gen-go --version </dev/null",
 )
 RUSTFMT = Need("rustfmt (rustup component add rustfmt)", "cargo fmt --version")
 CLIPPY = Need("clippy (rustup component add clippy)", "cargo clippy --version")

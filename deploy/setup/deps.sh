@@ -290,10 +290,13 @@ install_grpc_python() {
 }
 
 install_grpc_plugins() {
-    need protoc-gen-go has protoc-gen-go
     need protoc-gen-go-grpc has protoc-gen-go-grpc
     need protobuf-compiler-grpc-java-plugin has grpc_java_plugin
     install_packages "to generate stubs for Go and Java"
+    # Unpacked, because the packages of `install_go` conflict with it, and install a version that is too old.
+    if ! PATH=$target/protoc-gen-go/usr/bin:$PATH protoc-gen-go --version </dev/null &>/dev/null; then
+        "$scripts/debian.sh" unpack "$target/protoc-gen-go" protoc-gen-go
+    fi
 }
 
 install_actionlint() { install_conda actionlint "$ACTIONLINT_VERSION"; }

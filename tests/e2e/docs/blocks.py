@@ -86,7 +86,7 @@ BLOCK = re.compile(r"^```([a-z ]+)\n(.*?)^```\n", re.DOTALL | re.MULTILINE)
 ENV = {
     # The variables in MAKEFLAGS would override the following ones.
     **{name: value for name, value in os.environ.items() if name != "MAKEFLAGS"},
-    "PATH": f"{ROOT}/target/grpcurl/bin:{os.environ['PATH']}",
+    "PATH": f"{ROOT}/target/grpcurl/bin:{ROOT}/target/protoc-gen-go/usr/bin:{os.environ['PATH']}",
     "DATA_DIR": str(ROOT / DATA_DIR),
     "CLIENT_PORT": str(CLIENT_PORT),
     "PEER_PORT": str(PEER_PORT),
