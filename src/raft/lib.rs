@@ -13,13 +13,14 @@ extern crate nezha_vlog;
 mod clock;
 mod drop_on_blocking;
 mod handle;
-mod leader_contact;
+mod leadership;
 mod log;
 pub mod metrics;
 mod network;
 mod settings;
 mod snapshot;
 mod state_machine;
+mod timing;
 mod types;
 
 pub use handle::status::{MemberDisk, MemberInfo, RaftStatus};
@@ -33,9 +34,10 @@ pub use settings::RaftSettings;
 pub use snapshot::ChunkWriter;
 pub use state_machine::Applier;
 pub use state_machine::recent_writes::WriteOutcome;
+pub use timing::Timing;
 pub use types::codec::{decode_entries, encode_entries};
 pub use types::errors::{AdminError, EXIT_DATA_REFUSED, ReadError, StartError, WriteError};
-pub use types::rank::Handicap;
+pub use leadership::rank::Handicap;
 pub use types::{MemberAddrs, NodeId, addr_problem};
 
 #[cfg(feature = "testing")]

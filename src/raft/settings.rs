@@ -3,15 +3,13 @@
 use openraft::{Config, ConfigError, SnapshotPolicy};
 
 use super::state_machine::FlushPolicy;
+use super::timing::Timing;
 
 /// Raft settings of a node.
 #[derive(Debug, Clone)]
 pub struct RaftSettings {
-    /// Heartbeat interval in milliseconds. Default 200, minimum 20.
-    pub heartbeat_ms: u64,
-    /// Election timeout in milliseconds. The actual timeout is random, and up to a third longer. Default
-    /// 1,000, minimum four heartbeats.
-    pub election_ms: u64,
+    /// Heartbeat interval and election timeout.
+    pub timing: Timing,
     /// When to flush the index.
     pub flush: FlushPolicy,
     /// Maximum size of a message between members in bytes. Must exceed the maximum value size plus overhead.
@@ -27,8 +25,7 @@ pub struct RaftSettings {
 impl Default for RaftSettings {
     fn default() -> Self {
         Self {
-            heartbeat_ms: 200,
-            election_ms: 1000,
+            timing: Timing::default(),
             flush: FlushPolicy::default(),
             message_bytes_max: 80 << 20,
             snapshot_bytes_per_second: 0,
@@ -43,12 +40,12 @@ impl RaftSettings {
     pub(crate) fn to_openraft(&self, cluster_id: u64) -> Result<Config, ConfigError> {
         Config {
             cluster_name: format!("{cluster_id:016x}"),
-            heartbeat_interval: self.heartbeat_ms,
+            heartbeat_interval: self.timing.heartbeat.as_millis() as u64,
             // openraft waits for the lease, which is its maximum timeout, and then for a random time between
             // its minimum and maximum timeout. One third and two thirds result in one to one and a third
             // times `election_ms`.
-            election_timeout_min: self.election_ms / 3,
-            election_timeout_max: self.election_ms / 3 * 2,
+            election_timeout_min: self.timing.lease().as_millis() as u64 / 2,
+            election_timeout_max: self.timing.lease().as_millis() as u64,
             // Snapshots are built before a purge, and only gc or an operator purges the log, because it
             // contains the values.
             snapshot_policy: SnapshotPolicy::Never,

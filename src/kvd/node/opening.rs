@@ -4,7 +4,6 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use nezha_gc::plan::Limits;
 use nezha_raft::{OfflineStore, RaftHandle, RaftSettings};
@@ -243,10 +242,8 @@ pub(super) async fn create_cluster(
 }
 
 pub(super) fn raft_settings(config: &Config, message_bytes_max: usize) -> RaftSettings {
-    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     RaftSettings {
-        heartbeat_ms: millis(config.heartbeat_interval),
-        election_ms: millis(config.election_timeout),
+        timing: config.timing(),
         message_bytes_max,
         snapshot_bytes_per_second: config.snapshot_bytes_per_second,
         history_bytes_max: config.history.limit(0),

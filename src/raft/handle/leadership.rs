@@ -1,4 +1,4 @@
-//! Chooses a successor, and transfers leadership to it. `types/rank.rs` ranks the members.
+//! Chooses a successor, and transfers leadership to it. `leadership/rank.rs` ranks the members.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
@@ -10,7 +10,7 @@ use openraft::{RaftMetrics, ServerState};
 use super::RaftHandle;
 use super::status::{MemberInfo, RaftStatus};
 use crate::types::errors::AdminError;
-use crate::types::rank::{Handicap, rank};
+use crate::leadership::rank::{Handicap, rank};
 use crate::types::{NodeId, TypeConfig};
 
 /// Maximum time for another member to become leader after a transfer, and the interval of the checks.

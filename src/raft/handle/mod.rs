@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout};
 
 use super::clock::LogClock;
 use super::handle::pending_commit::OldestUncommitted;
-use super::leader_contact::LeaderContact;
+use super::leadership::contact::LeaderContact;
 use super::log::catch_up_limiter::CatchUpLimiter;
 use super::log::purge_limit::PurgeLimit;
 use super::log::reader::FirstCorruption;
@@ -42,6 +42,7 @@ use super::settings::RaftSettings;
 use super::snapshot::{SnapshotReceiver, TransferLimits, TransferTimeouts};
 use super::state_machine::recent_writes::RecentWrites;
 use super::state_machine::{Raft, StateMachine};
+use super::timing::Timing;
 use super::types::errors::{AdminError, ReadError, StartError};
 use super::types::{NodeId, TypeConfig};
 use crate::Applier;
@@ -101,7 +102,7 @@ impl RaftHandle {
         Box::pin(async move {
             let identity = peers.identity().clone();
             let config = Arc::new(settings.to_openraft(identity.cluster_id)?);
-            let syncs = Arc::new(SyncMonitor::new(Duration::from_millis(settings.election_ms)));
+            let syncs = Arc::new(SyncMonitor::new(settings.timing.election));
             let writer = LogWriter::spawn(store.log(), writer, store.executor(), syncs.clone())?;
             let log = LogStore::new(
                 store.log().clone(),
@@ -131,7 +132,7 @@ impl RaftHandle {
             let contact = LeaderContact::new(&config);
             let network = NetworkFactory::new(
                 identity.clone(),
-                settings.message_bytes_max,
+                settings,
                 transfer_limits,
                 dialer,
                 purge_limit.clone(),
@@ -245,6 +246,11 @@ impl RaftHandle {
     /// Returns the identity of this member, which requests for the peer ports of others need.
     pub fn identity(&self) -> &Arc<PeerIdentity> {
         self.network.identity()
+    }
+
+    /// Returns the waits between members.
+    pub fn timing(&self) -> Timing {
+        self.network.timing
     }
 
     /// Durations of the log's groups on this member.

@@ -42,7 +42,7 @@ pub struct RaftStatus {
     pub term: u64,
     /// Role of this member in Raft. A leader without a majority keeps it: see [`RaftStatus::is_leader`].
     pub role: ServerState,
-    /// The leader, if a majority has recently confirmed it: see `leader_contact.rs`.
+    /// The leader, if a majority has recently confirmed it: see `leadership/contact.rs`.
     pub leader: Option<(NodeId, MemberAddrs)>,
     /// Last log index on this member. 0 if there is none, as in the fields below.
     pub last_log_index: u64,

@@ -32,10 +32,12 @@ use super::failures::PeerFailures;
 use super::identity::PeerIdentity;
 use super::inflights::Inflights;
 use super::read_calls::ReadCalls;
-use crate::leader_contact::LeaderContact;
+use crate::leadership::contact::LeaderContact;
 use crate::log::purge_limit::PurgeLimit;
 use crate::metrics::{PEER_ROUND_TRIP_SECONDS, PEER_SEND_FAILURES};
 use crate::snapshot::{Snapshot, SnapshotData, SnapshotSender, SnapshotTransport, TransferLimits};
+use crate::settings::RaftSettings;
+use crate::timing::Timing;
 use crate::types::codec::{
     append_result, entry_bytes, entry_to_peer, invalid_data, log_id_to_peer, vote_from_message,
     vote_to_message, vote_to_peer,
@@ -59,6 +61,8 @@ const OUTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub struct NetworkFactory {
     identity: Arc<PeerIdentity>,
+    pub(crate) timing: Timing,
+    /// On streams of entries and snapshots, only the receiver checks this limit.
     message_bytes_max: usize,
     transfer_limits: TransferLimits,
     purge_limit: PurgeLimit,
@@ -70,11 +74,9 @@ pub struct NetworkFactory {
 }
 
 impl NetworkFactory {
-    /// `message_bytes_max`: maximum size of a message in bytes. Must exceed the maximum value size plus
-    /// overhead. On streams of entries and snapshots, only the receiver checks it.
     pub(crate) fn new(
         identity: Arc<PeerIdentity>,
-        message_bytes_max: usize,
+        settings: &RaftSettings,
         transfer_limits: TransferLimits,
         dialer: Dialer,
         purge_limit: PurgeLimit,
@@ -85,7 +87,8 @@ impl NetworkFactory {
             read_calls: Arc::new(ReadCalls::new(identity.clone(), connections.clone())),
             connections,
             identity,
-            message_bytes_max,
+            timing: settings.timing,
+            message_bytes_max: settings.message_bytes_max,
             transfer_limits,
             purge_limit,
             contact,

@@ -20,7 +20,7 @@ use super::client::NetworkFactory;
 use super::local_state::LocalState;
 use crate::state_machine::Raft;
 use crate::types::codec::{log_id_from_peer, log_id_to_peer, vote_to_peer};
-use crate::types::rank::rank;
+use crate::leadership::rank::rank;
 use crate::types::{NodeId, StoredMembership, Vote, is_quorum};
 
 /// Pause after the first attempt; doubles after each further one. A process that ends may close its

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use super::NetworkFactory;
 use super::read_quorum::LeaderState;
-use crate::leader_contact::LeaderContact;
+use crate::leadership::contact::LeaderContact;
 use crate::state_machine::Raft;
 use crate::types::codec::vote_from_vlog;
 use crate::types::errors::ReadError;

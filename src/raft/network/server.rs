@@ -20,7 +20,7 @@ use super::call_stream;
 use super::dead_leader::LeaderProbe;
 use super::fences::Fences;
 use super::identity::PeerIdentity;
-use crate::leader_contact::LeaderContact;
+use crate::leadership::contact::LeaderContact;
 use crate::log::conflict;
 use crate::log::purge_limit::PurgeLimit;
 use crate::network::read_index::ReadIndex;

@@ -64,11 +64,11 @@ fn receiver() -> Storage {
 pub(crate) fn network(limits: TransferLimits) -> NetworkFactory {
     NetworkFactory::new(
         identity(1),
-        80 << 20,
+        &crate::RaftSettings::default(),
         limits,
         nezha_transport::Dialer::default(),
         PurgeLimit::new(0),
-        crate::leader_contact::LeaderContact::new(&openraft::Config::default()),
+        crate::leadership::contact::LeaderContact::new(&openraft::Config::default()),
     )
 }
 

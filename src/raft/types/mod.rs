@@ -2,7 +2,6 @@
 
 pub mod codec;
 pub mod errors;
-pub mod rank;
 pub mod responder;
 
 use std::fmt;

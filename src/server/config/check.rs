@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use nezha_raft::addr_problem;
+use nezha_raft::{Timing, addr_problem};
 
 use super::MIB;
 use super::addresses::{PortAddr, TlsMode, items, parse_initial_cluster, parse_join, parse_urls};
@@ -14,6 +14,14 @@ use super::options::Config;
 use super::tls::PortTls;
 
 impl Config {
+    /// Returns the waits between members.
+    pub fn timing(&self) -> Timing {
+        Timing {
+            heartbeat: self.heartbeat_interval,
+            election: self.election_timeout,
+        }
+    }
+
     /// Completes a parsed configuration.
     pub(super) fn check(mut self) -> Result<Config, ConfigError> {
         (self.client_tls, self.peer_tls) = self.tls_options.clone().check()?;

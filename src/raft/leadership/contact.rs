@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::types::{LeaderId, NodeId, TypeConfig, Vote};
+use crate::types::{LeaderId, NodeId, TypeConfig, Vote};
 
 /// Number of timeouts for which a member expects the successor of a leader that resigns. An election follows
 /// a failed transfer.
@@ -27,7 +27,7 @@ const LEADER_CHECKS: u32 = 8;
 
 /// Contact of this member with its leader, or of this leader with its majority. Clones share it.
 #[derive(Clone)]
-pub(super) struct LeaderContact {
+pub(crate) struct LeaderContact {
     timeout: Duration,
     metrics: Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>>,
     state: Arc<Mutex<ContactState>>,
@@ -43,7 +43,7 @@ struct ContactState {
 }
 
 impl LeaderContact {
-    pub(super) fn new(config: &Config) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         Self {
             // A follower waits for the lease and then for its timeout: see `RaftSettings::to_openraft`.
             timeout: Duration::from_millis(2 * config.election_timeout_max),
@@ -54,12 +54,12 @@ impl LeaderContact {
     }
 
     /// Connects the metrics of Raft, which starts after its network.
-    pub(super) fn attach(&self, metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>) {
+    pub(crate) fn attach(&self, metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>) {
         let _ = self.metrics.set(metrics);
     }
 
     /// Returns the leader that this member has; `None` if it has none.
-    pub(super) fn leader(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<LeaderId> {
+    pub(crate) fn leader(&self, metrics: &RaftMetrics<TypeConfig>) -> Option<LeaderId> {
         let voted = metrics.vote.leader_id;
         planted!("stale-read-deposed" => return metrics.current_leader.map(|_| voted));
         planted!("read-index-reused" => return metrics.current_leader.map(|_| voted));
@@ -73,12 +73,12 @@ impl LeaderContact {
     }
 
     /// Like [`LeaderContact::leader`], with the current metrics.
-    pub(super) fn current_leader(&self) -> Option<NodeId> {
+    pub(crate) fn current_leader(&self) -> Option<NodeId> {
         Some(self.leader(&self.metrics.get()?.borrow_watched())?.node_id)
     }
 
     /// Waits until this member has another leader than `leader`, or has had none for two election timeouts.
-    pub(super) async fn wait_replaced(&self, leader: NodeId) {
+    pub(crate) async fn wait_replaced(&self, leader: NodeId) {
         let mut last_seen = Instant::now();
         loop {
             let changed = self.changed.notified();
@@ -92,7 +92,7 @@ impl LeaderContact {
     }
 
     /// Wakes the calls of [`LeaderContact::wait_replaced`].
-    pub(super) fn notify_change(&self) {
+    pub(crate) fn notify_change(&self) {
         self.changed.notify_waiters();
     }
 
@@ -105,13 +105,13 @@ impl LeaderContact {
     }
 
     /// Whether this member must tell its followers that no majority has confirmed it recently.
-    pub(super) fn lacks_quorum(&self) -> bool {
+    pub(crate) fn lacks_quorum(&self) -> bool {
         let metrics = self.metrics.get();
         metrics.is_some_and(|metrics| !self.has_quorum(&metrics.borrow_watched()))
     }
 
     /// Whether this member is a leader that a majority has confirmed before, but not recently.
-    pub(super) fn has_lost_quorum(&self) -> bool {
+    pub(crate) fn has_lost_quorum(&self) -> bool {
         self.metrics.get().is_some_and(|metrics| {
             let metrics = metrics.borrow_watched();
             metrics.last_quorum_acked.is_some() && !self.has_quorum(&metrics)
@@ -119,7 +119,7 @@ impl LeaderContact {
     }
 
     /// Records an append or a heartbeat of the leader with this vote.
-    pub(super) fn record_append(&self, vote: Vote, lacks_quorum: bool) {
+    pub(crate) fn record_append(&self, vote: Vote, lacks_quorum: bool) {
         let now = Instant::now();
         let mut state = self.state.lock();
         match &mut state.last_append {
@@ -132,12 +132,12 @@ impl LeaderContact {
     }
 
     /// Records that the leader is transferring leadership.
-    pub(super) fn expect_successor(&self) {
+    pub(crate) fn expect_successor(&self) {
         self.state.lock().changing_until = Some(Instant::now() + TRANSFER_TIMEOUTS * self.timeout);
     }
 
     /// Whether a leader is about to start serving, so that calls should wait for it.
-    pub(super) fn is_changing(&self) -> bool {
+    pub(crate) fn is_changing(&self) -> bool {
         let until = self.state.lock().changing_until;
         until.is_some_and(|until| Instant::now() < until)
     }

@@ -5,7 +5,7 @@ use std::fmt;
 
 use nezha_api::peer::IdentifyResponse;
 
-use super::NodeId;
+use crate::types::NodeId;
 
 /// Why a member should not lead. The later ones are worse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,0 +1,5 @@
+//! Decides which member leads: whether there is a leader, when an election starts, and when a leader is
+//! replaced. openraft performs the elections.
+
+pub mod contact;
+pub mod rank;
