@@ -202,7 +202,8 @@ def migration(job):
 
 
 def check_upgrade(output):
-    # The harness lists the version at the start, and then each different one at the end.
+    # The harness lists the version at the start, and then each different one at the end. It lists only one while this build
+    # has the version and the feature level of the release.
     version = subprocess.check_output([PROGRAMS / "kvd", "--version"], text=True).split()[1]
     upgraded = rf"(?m)^(kvd \S+, feature level \d+ of \d+, then )?kvd {re.escape(version)}, feature level (\d+) of \2$"
     assert re.search(upgraded, output), "the cluster has not completed the upgrade"

@@ -2,8 +2,11 @@
 //! cluster.
 //!
 //! All replicas must apply an entry in the same way. So each new request, each new field of a request or
-//! of the header, and each change of their effect needs a new level: increment [`LEVEL_MAX`], and return
-//! the new level from [`needed_by`].
+//! of the header, and each change of their effect needs a level that no release has: return it from
+//! [`needed_by`].
+//!
+//! All changes of one version share one new level. Increment [`LEVEL_MAX`] only if it still is the level of
+//! the last release in `docs/operating/upgrades.md`. The job `upgrade` checks this.
 
 use std::sync::LazyLock;
 

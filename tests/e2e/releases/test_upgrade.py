@@ -2,8 +2,10 @@
 
 Under the workloads of the fault harness, two of three members are upgraded and go back, and then all are upgraded. In the mixed
 cluster each version leads, sends a snapshot to the other one, and is killed. The history is checked after each step.
+This build has the feature level of the release, or the next one. With the same level, the whole cluster goes back at the end.
 """
 
+import filecmp
 import json
 import pathlib
 import signal
@@ -81,26 +83,35 @@ class MixedCluster(clusters.Nezha):
             self.kvctl("check", "replicas", version=version)
         say(f"{step}: {found['operations']} operations are linearizable, and the replicas are equal")
 
-    def has_highest_level(self):
-        statuses = json.loads(self.kvctl("status", "-w", "json"))["members"]
-        return all(status["feature_level"] == status["feature_level_max"] for status in statuses)
+    def levels(self, field="feature_level"):
+        """Returns the different values of a field in the statuses of the members."""
+        return {status[field] for status in json.loads(self.kvctl("status", "-w", "json"))["members"]}
 
 
 def test_a_mixed_cluster_serves_and_upgrades(scratch):
     release = pathlib.Path(subprocess.check_output([ROOT / "tests/e2e/releases/build.sh"], text=True).strip())
+    # Both report the same version until the next release.
+    assert not filecmp.cmp(release / "kvd", PROGRAMS / "kvd", shallow=False), "this build is the release"
     with MixedCluster(release, scratch / "cluster") as cluster:
         attend = [ROOT / "target/debug/nezha-jepsen", "attend", f"--members={cluster.members}", "--workload=mixed", f"--seed={SEED}"]
         with subprocess.Popen([*attend, "--rate=300"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as clients:
             cluster.wait_writes(0)
+            (old_level,) = cluster.levels("feature_level_max")
             # One member stays on the release, so that the cluster keeps its feature level.
             cluster.install(PROGRAMS, [0, 1])
             cluster.lead(0, follower=2)
             cluster.check(clients, "this build leads")
             cluster.lead(2, follower=1)
             cluster.check(clients, "the release leads")
+            assert cluster.levels() == {old_level}
             cluster.install(release, [0, 1])
             cluster.check(clients, "back on the release")
             cluster.install(PROGRAMS, cluster.nodes)
-            wait_for("the feature level of this build", cluster.has_highest_level)
+            (new_level,) = cluster.levels("feature_level_max")
+            assert new_level in (old_level, old_level + 1), "all changes of a version must share one new feature level"
+            wait_for("the feature level of this build", lambda: cluster.levels() == {new_level})
             cluster.wait_writes(0)
             cluster.check(clients, "upgraded")
+            if new_level == old_level:
+                cluster.install(release, cluster.nodes)
+                cluster.check(clients, "all back on the release")
