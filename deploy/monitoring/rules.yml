@@ -11,6 +11,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not respond"
 
+      # Without `for`, which would start again when the cause changes.
+      - alert: NezhaPeerUnreachable
+        expr: nezha_peer_unreachable_seconds > 60
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot call {{ $labels.peer }}: {{ $labels.cause }}"
+
       - alert: NezhaNoLeader
         expr: etcd_server_has_leader{job="nezha"} == 0
         for: 1m

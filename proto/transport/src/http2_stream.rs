@@ -16,9 +16,10 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// starts with it.
 const TLS_ALERT: u8 = 0x15;
 
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+/// The bytes of a connection.
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
 /// A connection to a server that has responded.
 ///
@@ -26,7 +27,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 /// server rejects a client without TLS after its first bytes. HTTP/2 libraries report both without the cause.
 /// Therefore `open` sends the connection preface and waits for the first byte.
 pub struct Http2Stream {
-    stream: Box<dyn Stream>,
+    stream: Box<dyn ByteStream>,
     /// First byte of the server, until it is read.
     first: Option<u8>,
     /// Bytes of the preface that are sent, and that the HTTP/2 library still has to write.
@@ -48,7 +49,7 @@ impl Http2Stream {
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
         explain: impl FnOnce(io::Error) -> io::Error,
     ) -> io::Result<Self> {
-        let mut stream: Box<dyn Stream> = Box::new(stream);
+        let mut stream: Box<dyn ByteStream> = Box::new(stream);
         let sent = async {
             stream.write_all(PREFACE).await?;
             stream.flush().await

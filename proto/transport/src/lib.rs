@@ -29,9 +29,9 @@ pub use authority::{Authority, IssuedCertificate, is_host, self_signed};
 pub use cipher_suites::CipherPolicy;
 pub use cluster::{ADMIN_NAME, ClusterCertificates, MEMBER_NAME, member_options};
 pub use connector::{ConnectorOptions, TlsConnector};
-pub use dial::{Dial, Dialer};
+pub use dial::{Dial, Dialer, PeerWaits};
 pub use error::TlsError;
-pub use http2_stream::Http2Stream;
+pub use http2_stream::{ByteStream, Http2Stream};
 pub use member_channel::{CLUSTER_ID_HEADER, FROM_HEADER, MemberChannel, TO_HEADER, header_number};
 pub use progress::{Interceptor, PONG_TIMEOUT, PROGRESS_TIMEOUT, ProgressTimeout, set_socket_options};
 

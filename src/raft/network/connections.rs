@@ -2,13 +2,13 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::{Stream, StreamExt, TryStreamExt};
 use http_body::Frame;
 use http_body_util::StreamBody;
 use nezha_api::chunks::{EncodeChunks, encode_stream};
 use nezha_api::peer::peer_service_client::PeerServiceClient;
+use nezha_api::peer::{IdentifyRequest, IdentifyResponse};
 use nezha_transport::{Dialer, MemberChannel};
 use parking_lot::Mutex;
 use tonic::Status;
@@ -17,16 +17,9 @@ use tonic::codegen::http::Request;
 use tonic::transport::{Endpoint, Error};
 use tower::util::MapRequest;
 
+use super::identity::PeerIdentity;
+use crate::timing::Timing;
 use crate::types::NodeId;
-
-/// Maximum time to open a connection, including the TLS handshake. It is longer for log entries and
-/// snapshots, so that they also work over very slow networks.
-const CONTROL_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const BULK_CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Maximum time until a member responds to a ping on the connection for heartbeats and votes, which has no
-/// large messages. A network device can drop this connection although it accepts new ones.
-const CONTROL_PONG_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Kind of messages on a connection. Separate connections ensure that replication never delays a heartbeat or
 /// a vote.
@@ -58,15 +51,17 @@ type Key = (NodeId, String, ConnectionClass);
 #[derive(Clone)]
 pub(super) struct Connections {
     dialer: Dialer,
-    cluster_id: u64,
+    identity: Arc<PeerIdentity>,
+    timing: Timing,
     channels: Arc<Mutex<HashMap<Key, MemberChannel>>>,
 }
 
 impl Connections {
-    pub(super) fn new(dialer: Dialer, cluster_id: u64) -> Self {
+    pub(super) fn new(dialer: Dialer, identity: Arc<PeerIdentity>, timing: Timing) -> Self {
         Self {
             dialer,
-            cluster_id,
+            identity,
+            timing,
             channels: Arc::default(),
         }
     }
@@ -87,20 +82,66 @@ impl Connections {
         {
             return Ok(channel.clone());
         }
-        let dialer = self.dialer.clone();
-        let (dialer, connect_timeout) = match class {
-            ConnectionClass::Control => (
-                dialer.with_pong_timeout(CONTROL_PONG_TIMEOUT),
-                CONTROL_CONNECT_TIMEOUT,
-            ),
-            ConnectionClass::Bulk | ConnectionClass::Snapshot => (dialer, BULK_CONNECT_TIMEOUT),
-        };
-        let to = Endpoint::from_shared(format!("http://{addr}"))?
-            .connect_timeout(connect_timeout)
-            .initial_stream_window_size(8 << 20)
-            .initial_connection_window_size(16 << 20);
-        let channel = MemberChannel::new(dialer.lazy(to), self.cluster_id);
+        let channel = self.new_channel(addr, class)?;
         channels.insert(key, channel.clone());
         Ok(channel)
+    }
+
+    fn new_channel(&self, addr: &str, class: ConnectionClass) -> Result<MemberChannel, Error> {
+        let dialer = match class {
+            ConnectionClass::Control => self.dialer.clone().for_small_messages(),
+            ConnectionClass::Bulk | ConnectionClass::Snapshot => self.dialer.clone(),
+        };
+        let to = Endpoint::from_shared(format!("http://{addr}"))?
+            .connect_timeout(self.timing.attempt_timeout())
+            .initial_stream_window_size(8 << 20)
+            .initial_connection_window_size(16 << 20);
+        Ok(MemberChannel::new(dialer.lazy(to), self.identity.cluster_id))
+    }
+
+    /// Returns why the name in `addr` cannot be resolved, if it cannot.
+    pub(super) fn lookup_error(&self, addr: &str) -> Option<String> {
+        self.dialer.lookup_error(addr)
+    }
+
+    /// Calls `Identify` without a timeout. Only member `target` serves the call.
+    pub(super) async fn identify(
+        &self,
+        target: NodeId,
+        addr: &str,
+        class: ConnectionClass,
+    ) -> Result<IdentifyResponse, Status> {
+        self.identify_on(target, self.channel(target, addr, class)).await
+    }
+
+    /// As [`Connections::identify`], on a new connection for only this call.
+    pub(super) async fn identify_on_new(
+        &self,
+        target: NodeId,
+        addr: &str,
+    ) -> Result<IdentifyResponse, Status> {
+        self.identify_on(target, self.new_channel(addr, ConnectionClass::Control))
+            .await
+    }
+
+    async fn identify_on(
+        &self,
+        target: NodeId,
+        channel: Result<MemberChannel, Error>,
+    ) -> Result<IdentifyResponse, Status> {
+        let channel = channel.map_err(|error| Status::from_error(error.into()))?;
+        let mut request = tonic::Request::new(IdentifyRequest::default());
+        self.identity.sign(request.metadata_mut(), target);
+        let member = PeerServiceClient::new(channel)
+            .identify(request)
+            .await?
+            .into_inner();
+        if (member.cluster_id, member.node_id) != (self.identity.cluster_id, target) {
+            return Err(Status::unavailable(format!(
+                "{} has not started as member {target}",
+                member.name
+            )));
+        }
+        Ok(member)
     }
 }

@@ -7,28 +7,23 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use futures::future::join_all;
 use nezha_api::peer::{ProbeLeaderResponse, TransferLeaderRequest};
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+use tokio::time::{sleep, timeout};
 
 use super::client::NetworkFactory;
 use super::local_state::LocalState;
+use crate::leadership::rank::rank;
 use crate::state_machine::Raft;
 use crate::types::codec::{log_id_from_peer, log_id_to_peer, vote_to_peer};
-use crate::leadership::rank::rank;
-use crate::types::{NodeId, StoredMembership, Vote, is_quorum};
+use crate::types::{LogId, NodeId, StoredMembership, Vote, is_quorum};
 
-/// Pause after the first attempt; doubles after each further one. A process that ends may close its
-/// connections before its port.
-const FIRST_PAUSE: Duration = Duration::from_millis(2);
-/// After a majority has responded, a follower waits for the other voters for the lease divided by this
-/// number. All followers must choose the same successor: a second one can depose the first and still lose.
-const GRACE_DIVISOR: u32 = 4;
+/// The pause after the first attempt is the heartbeat interval divided by this number, and doubles after each
+/// further one. A process that ends may close its connections before its port.
+const FIRST_PAUSE_DIVISOR: u32 = 100;
 
 /// Detects the end of the leader's process. Cheap to clone.
 #[derive(Clone)]
@@ -44,21 +39,17 @@ impl LeaderProbe {
         let identity = self.network.identity();
         loop {
             identity.append_stream_ended.notified().await;
-            let (leader, until) = (self.vote(), Instant::now() + self.lease());
+            let (leader, timing) = (self.vote(), self.network.timing);
             let attempts = async {
-                let mut pause = FIRST_PAUSE;
+                let mut pause = timing.heartbeat / FIRST_PAUSE_DIVISOR;
                 while self.vote() == leader && !identity.has_append_stream() && !self.replace(leader).await {
                     sleep(pause).await;
                     pause *= 2;
                 }
             };
-            // After the lease, a normal election follows.
-            let _ = timeout_at(until, attempts).await;
+            // After this time, a normal election follows.
+            let _ = timeout(timing.leader_timeout(), attempts).await;
         }
-    }
-
-    fn lease(&self) -> Duration {
-        Duration::from_millis(self.raft.config().election_timeout_max)
     }
 
     fn vote(&self) -> Vote {
@@ -77,19 +68,25 @@ impl LeaderProbe {
             Some(node) => self.network.is_refused_by(id, node).await,
             None => false,
         };
-        // Raft may not have appended the last entries of the leader yet.
-        let (sender, last_log_id) = oneshot::channel();
+        match self.raft_state().await {
+            Some((vote, last_log_id)) if is_refused && vote == leader => ProbeLeaderResponse {
+                is_refused,
+                last_log_id: last_log_id.as_ref().map(log_id_to_peer),
+                member: Some(self.local.describe()),
+            },
+            _ => ProbeLeaderResponse::default(),
+        }
+    }
+
+    /// Returns the vote and the last log id. Unlike the metrics, they include the last entries of the leader,
+    /// and a vote that is being synced.
+    async fn raft_state(&self) -> Option<(Vote, Option<LogId>)> {
+        let (sender, state) = oneshot::channel();
         let read = self.raft.external_request(|state| {
-            let _ = sender.send(state.log_ids.last().map(log_id_to_peer));
+            let _ = sender.send((*state.vote_ref(), state.log_ids.last().copied()));
         });
-        if !is_refused || read.await.is_err() {
-            return ProbeLeaderResponse::default();
-        }
-        ProbeLeaderResponse {
-            is_refused,
-            last_log_id: last_log_id.await.unwrap_or_default(),
-            member: Some(self.local.describe()),
-        }
+        read.await.ok()?;
+        state.await.ok()
     }
 
     /// Returns whether the leader refuses a majority, and a successor has received the request to take over.
@@ -105,32 +102,24 @@ impl LeaderProbe {
         let others = membership.nodes().filter(|(id, _)| {
             ![me, leader.leader_id.node_id].contains(id) && membership.voter_ids().any(|voter| voter == **id)
         });
-        let mut responses = FuturesUnordered::from_iter(
-            others
-                .map(|(id, node)| async move { (*id, self.network.probe_leader(*id, node, &leader).await) }),
-        );
-        let mut refused = BTreeMap::from([(me, own)]);
-        let (mut until, mut is_unanimous) = (None, true);
-        loop {
-            if is_quorum(&membership, |id| refused.contains_key(&id)) {
-                until.get_or_insert_with(|| Instant::now() + self.lease() / GRACE_DIVISOR);
-            }
-            let next = match until {
-                Some(until) => timeout_at(until, responses.next()).await.unwrap_or_default(),
-                None => responses.next().await,
-            };
-            let Some((id, response)) = next else { break };
+        // All followers must choose the same successor: a second one can depose the first and still lose.
+        // Each of them therefore waits for all voters that are up, however far away they are.
+        let requests = others
+            .filter(|(id, _)| self.network.links.responds(**id))
+            .map(|(id, node)| async move { (*id, self.network.probe_leader(*id, node, &leader).await) });
+        let (mut refused, mut is_unanimous) = (BTreeMap::from([(me, own)]), true);
+        for (id, response) in join_all(requests).await {
             match response {
                 Some(response) if response.is_refused => _ = refused.insert(id, response),
                 Some(_) => is_unanimous = false,
                 None => {}
             }
         }
-        // A voter that disagrees may already be the successor, whose election needs some time.
-        if let Some(until) = until.filter(|_| !is_unanimous) {
-            sleep_until(until).await;
+        // A voter that disagrees may already be the successor, whose vote request is on its way.
+        if !is_unanimous && is_quorum(&membership, |id| refused.contains_key(&id)) {
+            sleep(self.network.timing.heartbeat).await;
         }
-        if self.vote() != leader {
+        if self.raft_state().await.is_none_or(|(vote, _)| vote != leader) {
             return false;
         }
         let Some(to) = choose(&membership, &refused).or(planted!("depose-alone").then_some(me)) else {

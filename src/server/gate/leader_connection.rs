@@ -1,10 +1,9 @@
 //! The connections to the leader, over which this node forwards calls.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use nezha_api::errors::{self, CallError};
-use nezha_raft::PeerIdentity;
+use nezha_raft::{PeerIdentity, Timing};
 use nezha_transport::{Dialer, MemberChannel};
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use tonic::transport::Endpoint;
@@ -12,8 +11,6 @@ use tonic::transport::Endpoint;
 use super::write_stream::{self, WriteStream};
 use crate::memory::admission::RESPONSE_WINDOW_BYTES;
 
-/// Timeout of connecting to the leader.
-const CONNECT_WAIT: Duration = Duration::from_secs(1);
 /// Flow-control window of the connection to the leader, in bytes: the maximum of HTTP/2. Responses that wait
 /// for admission must not block the calls of other clients.
 const CONNECTION_WINDOW_BYTES: u32 = u32::MAX >> 1;
@@ -23,10 +20,10 @@ const CONNECTION_WINDOW_BYTES: u32 = u32::MAX >> 1;
 pub(super) const LARGE_MESSAGE_BYTES: usize = 64 << 10;
 
 /// Returns the settings of a connection that carries the calls of clients to the peer address `endpoint`.
-pub(super) fn peer_endpoint(endpoint: &str) -> Result<Endpoint, CallError> {
+pub(super) fn peer_endpoint(endpoint: &str, timing: Timing) -> Result<Endpoint, CallError> {
     Ok(Endpoint::from_shared(format!("http://{endpoint}"))
         .map_err(|e| errors::invalid_request("peer_endpoint", &format!("{endpoint}: {e}")))?
-        .connect_timeout(CONNECT_WAIT)
+        .connect_timeout(timing.connect_wait())
         .initial_stream_window_size(RESPONSE_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES))
 }
@@ -37,6 +34,7 @@ pub(super) fn peer_endpoint(endpoint: &str) -> Result<Endpoint, CallError> {
 /// another node.
 pub struct LeaderConnection {
     dialer: Dialer,
+    timing: Timing,
     identity: Arc<PeerIdentity>,
     current: Mutex<Option<(String, Channels)>>,
 }
@@ -55,9 +53,10 @@ impl Channels {
 }
 
 impl LeaderConnection {
-    pub fn new(dialer: Dialer, identity: Arc<PeerIdentity>) -> Self {
+    pub fn new(dialer: Dialer, timing: Timing, identity: Arc<PeerIdentity>) -> Self {
         Self {
             dialer,
+            timing,
             identity,
             current: Mutex::default(),
         }
@@ -91,7 +90,7 @@ impl LeaderConnection {
     }
 
     fn connect(&self, endpoint: &str) -> Result<Channels, CallError> {
-        let to = peer_endpoint(endpoint)?;
+        let to = peer_endpoint(endpoint, self.timing)?;
         Ok(Channels {
             small: MemberChannel::new(self.dialer.lazy(to.clone()), self.identity.cluster_id),
             large: MemberChannel::new(self.dialer.lazy(to), self.identity.cluster_id),

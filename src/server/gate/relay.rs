@@ -78,7 +78,7 @@ impl Relay {
                 cause,
             ));
         };
-        let endpoint = peer_endpoint(&member.node.peer_addr)?;
+        let endpoint = peer_endpoint(&member.node.peer_addr, self.raft.timing())?;
         let mut channels = self.channels.lock();
         channels.retain(|address, channel| {
             let owner = members.iter().find(|member| member.node.peer_addr == *address);

@@ -120,6 +120,13 @@ def leader_without_majority(cluster):
     yield [leader]
 
 
+@scenario("NezhaPeerUnreachable", 3)
+def killed_follower(cluster):
+    *others, follower = cluster.leader_first()
+    cluster.kill(follower)
+    yield others
+
+
 @scenario("NezhaManyLeaderChanges", 2)
 def leadership_transfers(cluster):
     # The rule needs five changes, and a transfer can fail on a busy machine.

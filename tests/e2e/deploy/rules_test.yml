@@ -12,6 +12,8 @@ tests:
       - {series: 'etcd_server_has_leader{job="nezha",instance="n2"}', values: '1x30'}
       - {series: 'etcd_server_leader_changes_seen_total{job="nezha",instance="n1"}', values: '0+1x30'}
       - {series: 'etcd_server_leader_changes_seen_total{job="nezha",instance="n2"}', values: '3x30'}
+      - {series: 'nezha_peer_unreachable_seconds{instance="n1",peer="n3",cause="tls"}', values: '0+60x30'}
+      - {series: 'nezha_peer_unreachable_seconds{instance="n2",peer="n3",cause="refused"}', values: '20x30'}
       - {series: 'nezha_corrupt_files{instance="n1"}', values: '1x30'}
       - {series: 'nezha_corrupt_files{instance="n2"}', values: '0x30'}
       - {series: 'nezha_certificate_expiry_timestamp_seconds{instance="n1",port="peer"}', values: '2500000x30'}
@@ -102,6 +104,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: n1}
             exp_annotations: {summary: "Writes wait: the oldest log entry on n1 has waited 1200 s for its commit"}
+      - eval_time: 20m
+        alertname: NezhaPeerUnreachable
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: n1, peer: n3, cause: tls}
+            exp_annotations: {summary: "n1 cannot call n3: tls"}
       - eval_time: 20m
         alertname: NezhaMemberLags
         exp_alerts:

@@ -84,7 +84,7 @@ fn members_that_exchange_their_addresses_elect_a_leader() {
             cluster.start_all();
             for node in &cluster.nodes {
                 let conn = node.conn();
-                eventually("a failed election", SERVING_PATIENCE, || async {
+                eventually("two broken links", SERVING_PATIENCE, || async {
                     let status = conn.status().await.map_err(|s| s.to_string())?;
                     let has_tried_both = status.unreachable_members.len() == 2;
                     has_tried_both.then_some(()).ok_or(format!("{status:?}"))

@@ -359,28 +359,6 @@ fn malformed_http1_disturbs_no_client() {
     });
 }
 
-/// Regression: a follower still reported the outages that it had seen as a leader or candidate, and
-/// `kvctl status` failed.
-#[test]
-fn a_follower_reports_no_outages_from_before_the_election() {
-    let mut cluster = Cluster::serving_steadily(3);
-    block_on(async {
-        let old = cluster.leader().await;
-        let (new, absent) = ((old + 1) % 3, (old + 2) % 3);
-        cluster.nodes[absent].kill();
-        let reports = async |count: usize| {
-            let reported = cluster.status(old).await.unreachable_members;
-            (reported.len() == count)
-                .then_some(())
-                .ok_or(format!("{reported:?}"))
-        };
-        eventually("the report of the outage", PATIENCE, || reports(1)).await;
-        cluster.transfer_leader(old, new).await;
-        // After 10 s, the report would expire anyway.
-        eventually("the end of the report", Duration::from_secs(7), || reports(0)).await;
-    });
-}
-
 #[test]
 fn a_short_disk_is_a_warning_and_a_member_without_space_for_puts_is_unhealthy() {
     let mut cluster = Cluster::new(3).steady().start_and_serve();

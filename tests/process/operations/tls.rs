@@ -190,7 +190,7 @@ fn the_status_names_members_that_cannot_reach_each_other() {
     let endpoint = cluster.nodes[0].client.clone();
     block_on(eventually("a status with the cause", PATIENCE, || async {
         let (code, out, _) = kvctl(false, &["--endpoints", &endpoint, "status"]);
-        let is_complete = out.contains(") has been unreachable for")
+        let is_complete = out.contains(") has been unreachable from")
             && out.contains("the certificate of the server has expired")
             && out.contains("the certificate of the peer port has expired");
         if code == 6 && is_complete {

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -63,6 +64,28 @@ struct ServerCheck {
     running: Option<Pin<Box<dyn Future<Output = bool> + Send>>>,
 }
 
+/// Detects that a firewall or proxy has dropped the open connections to a server, although new ones work.
+///
+/// A connection for small messages is never slow, so it ends after a short silence. The other connections to
+/// this server then end too, if they are equally silent.
+pub(crate) struct SharedSilence {
+    timeout: Duration,
+    /// When the last connection for small messages has ended for its silence.
+    detected: Mutex<Option<Instant>>,
+}
+
+impl SharedSilence {
+    pub(crate) fn new(timeout: Duration) -> Arc<Self> {
+        let detected = Mutex::default();
+        Arc::new(Self { timeout, detected })
+    }
+
+    /// Whether a connection that has made no progress since `last_progress` must end.
+    fn includes(&self, last_progress: Instant) -> bool {
+        *self.detected.lock() > Some(last_progress) && last_progress.elapsed() >= self.timeout
+    }
+}
+
 /// Receives the data of each read before the caller, and may change it. Also receives the size of each write.
 pub trait Interceptor: Unpin {
     /// Called for each successful read, with the data, which it may change.
@@ -100,6 +123,8 @@ pub struct ProgressTimeout<S, I> {
     /// Task that the timer wakes.
     waker: Option<Waker>,
     server_check: Option<ServerCheck>,
+    silence: Option<Arc<SharedSilence>>,
+    has_only_small_messages: bool,
 }
 
 impl<S, I: Interceptor> ProgressTimeout<S, I> {
@@ -113,6 +138,8 @@ impl<S, I: Interceptor> ProgressTimeout<S, I> {
             timer: None,
             waker: None,
             server_check: None,
+            silence: None,
+            has_only_small_messages: false,
         }
     }
 
@@ -140,6 +167,11 @@ impl<S, I: Interceptor> ProgressTimeout<S, I> {
         }
     }
 
+    /// Adds this connection to those that share `silence`.
+    pub(crate) fn share_silence(&mut self, silence: Arc<SharedSilence>, has_only_small_messages: bool) {
+        (self.silence, self.has_only_small_messages) = (Some(silence), has_only_small_messages);
+    }
+
     /// Returns an error if the connection must end.
     fn poll_expired(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         // Polling a timer is expensive, and this function runs for each request.
@@ -157,8 +189,11 @@ impl<S, I: Interceptor> ProgressTimeout<S, I> {
         }
         self.waker = Some(cx.waker().clone());
         let expired = |what: String| Poll::Ready(io::Error::new(io::ErrorKind::TimedOut, what));
+        let silence = self.silence.as_deref();
+        let detector = silence.filter(|_| self.has_only_small_messages);
+        let limit = detector.map_or(PROGRESS_TIMEOUT, |silence| silence.timeout.min(PROGRESS_TIMEOUT));
         loop {
-            let expires = self.last_progress + PROGRESS_TIMEOUT;
+            let expires = self.last_progress + limit;
             let mut deadline = expires;
             if let Some(check) = &mut self.server_check {
                 if let Some(running) = &mut check.running
@@ -185,7 +220,12 @@ impl<S, I: Interceptor> ProgressTimeout<S, I> {
             } else if now > deadline + TIMER_DELAY_MAX {
                 self.last_progress = now;
             } else if now >= expires {
-                return expired(format!("no progress for {PROGRESS_TIMEOUT:?}"));
+                if let Some(silence) = detector {
+                    *silence.detected.lock() = Some(now);
+                }
+                return expired(format!("no progress for {limit:?}"));
+            } else if silence.is_some_and(|silence| silence.includes(self.last_progress)) {
+                return expired("the server does not respond".to_owned());
             } else if let Some(check) = &mut self.server_check {
                 check.start(now);
             }

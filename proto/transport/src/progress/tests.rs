@@ -158,3 +158,22 @@ async fn clients_count_the_bytes_of_both_directions() {
     connection.read_exact(&mut [0; 3]).await.unwrap();
     assert_eq!(transferred.load(Ordering::Relaxed), 7);
 }
+
+/// Regression: writes stopped for a minute after a firewall had forgotten all connections.
+#[tokio::test(start_paused = true)]
+async fn a_silent_connection_for_small_messages_ends_other_silent_ones_but_no_slow_one() {
+    let (silence, started) = (SharedSilence::new(Duration::from_secs(5)), Instant::now());
+    let open = |has_only_small_messages| {
+        let (near, far) = duplex(10);
+        let mut near = ProgressTimeout::with_server_check(near, counter(), PING_INTERVAL, || ready(Ok(())));
+        near.share_silence(silence.clone(), has_only_small_messages);
+        (near, far)
+    };
+    let (mut small, mut silent, (slow, far)) = (open(true), open(false), open(false));
+    tokio::spawn(read_slowly(far, Duration::from_secs(4)));
+    let transfer = tokio::spawn(write(slow));
+    let (small, silent) = tokio::join!(small.0.read_u8(), silent.0.read_u8());
+    assert!(small.is_err() && silent.is_err());
+    assert!(started.elapsed() < Duration::from_secs(7));
+    transfer.await.unwrap().unwrap();
+}

@@ -1,20 +1,16 @@
 //! The calls to other members that do not come from openraft.
 
-use std::time::Duration;
-
 use nezha_api::errors::is_connection_refused;
 use nezha_api::peer;
 use nezha_api::peer::peer_service_client::PeerServiceClient;
 use nezha_api::v1::WriteId;
 use nezha_transport::MemberChannel;
+use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
 use super::{ConnectionClass, NetworkFactory};
 use crate::types::codec::vote_to_peer;
 use crate::types::{MemberAddrs, NodeId, Vote};
-
-/// Timeout of a small call.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl NetworkFactory {
     /// Returns whether a member responds and belongs to an initialized cluster.
@@ -51,20 +47,17 @@ impl NetworkFactory {
     }
 
     async fn identify(&self, target: NodeId, addr: &str) -> Option<peer::IdentifyResponse> {
-        let channel = self.connections.channel(target, addr, ConnectionClass::Control);
-        let mut client = PeerServiceClient::new(channel.ok()?);
-        let response = tokio::time::timeout(PROBE_TIMEOUT, client.identify(peer::IdentifyRequest::default()));
-        let member = response.await.ok()?.ok()?.into_inner();
-        ((member.cluster_id, member.node_id) == (self.identity.cluster_id, target)).then_some(member)
+        let call = self.connections.identify(target, addr, ConnectionClass::Control);
+        timeout(self.links.response_wait(target), call).await.ok()?.ok()
     }
 
     /// Returns whether the peer port of a member refuses connections.
     pub(crate) async fn is_refused_by(&self, target: NodeId, node: &MemberAddrs) -> bool {
-        let identify = |mut rpc: Rpc, request| async move { rpc.identify(request).await };
-        let response = self
-            .call(target, node, peer::IdentifyRequest::default(), identify)
-            .await;
-        response.is_err_and(|status| is_connection_refused(&status))
+        let addr = self.identity.addr_of(target).unwrap_or(node.peer_addr.clone());
+        // On a shared channel, each earlier call would first need a round trip for its own refusal.
+        let call = self.connections.identify_on_new(target, &addr);
+        let response = timeout(self.links.response_wait(target), call).await;
+        matches!(response, Ok(Err(status)) if is_connection_refused(&status))
     }
 
     /// Calls `ProbeLeader`. Returns `None` if the member does not respond.
@@ -75,7 +68,8 @@ impl NetworkFactory {
         leader: &Vote,
     ) -> Option<peer::ProbeLeaderResponse> {
         let probe = |mut rpc: Rpc, request| async move { rpc.probe_leader(request).await };
-        self.call(target, node, vote_to_peer(leader), probe).await.ok()
+        let call = self.call(target, node, vote_to_peer(leader), probe);
+        timeout(self.links.response_wait(target), call).await.ok()?.ok()
     }
 
     /// Asks the member `request.to` to start an election. Returns whether it has accepted.
@@ -108,7 +102,7 @@ impl NetworkFactory {
         let rpc = client
             .rpc(client.class)
             .map_err(|error| Status::unavailable(error.to_string()))?;
-        let response = tokio::time::timeout(PROBE_TIMEOUT, send(rpc, client.request(message))).await;
+        let response = timeout(self.timing.attempt_timeout(), send(rpc, client.request(message))).await;
         let response = response.map_err(|elapsed| Status::deadline_exceeded(elapsed.to_string()))??;
         Ok(response.into_inner())
     }

@@ -1,7 +1,13 @@
 //! Opens the connections of clients and members.
 
-use std::error::Error as StdError;
+mod addresses;
+mod attempts;
+mod peers;
+#[cfg(test)]
+mod tests;
+
 use std::fmt;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -12,20 +18,23 @@ use futures::TryFutureExt;
 use futures::future::BoxFuture;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
 use tonic::codegen::Service;
 use tonic::codegen::http::Uri;
 use tonic::codegen::http::uri::Scheme;
 use tonic::transport::{Channel, Endpoint, Error};
 
+pub use self::peers::PeerWaits;
+use self::peers::{Peer, Peers};
 use crate::{
-    ConnectorOptions, Http2Stream, Interceptor, PONG_TIMEOUT, ProgressTimeout, TlsConnector, TlsError,
-    set_socket_options,
+    ByteStream, ConnectorOptions, Http2Stream, Interceptor, PONG_TIMEOUT, ProgressTimeout, TlsConnector,
+    TlsError, set_socket_options,
 };
 
 /// Interval of HTTP/2 pings, also on idle connections.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum time until the server accepts a TCP connection. After a network outage, a new attempt succeeds
-/// earlier than the next retransmission by the kernel.
+/// Maximum time until the server accepts the TCP connection of a client. After a network outage, a new
+/// attempt succeeds earlier than the next retransmission by the kernel.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of pings on connections without TCP. Their data is never slow, and no kernel closes lost
 /// connections.
@@ -33,10 +42,8 @@ const SIMULATED_PONG_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Opens connections without TCP, such as in a simulation.
 pub trait Dial: Send + Sync {
-    /// Returns a channel that connects on first use, and reconnects after a failure.
-    fn lazy(&self, endpoint: Endpoint) -> Channel;
-    /// Returns a connected channel.
-    fn connect(&self, endpoint: Endpoint) -> BoxFuture<'static, Result<Channel, Error>>;
+    /// Opens a connection, without a timeout.
+    fn connect(&self, uri: Uri) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>>;
 }
 
 /// Opens connections: over TCP by default. Cheap to clone.
@@ -47,7 +54,9 @@ pub struct Dialer {
     kind: Kind,
     allows_plaintext: bool,
     ping_interval: Duration,
-    pong_timeout: Duration,
+    /// Set in the dialer of a member.
+    peers: Option<Arc<Peers>>,
+    has_only_small_messages: bool,
     traffic: Traffic,
 }
 
@@ -65,15 +74,12 @@ impl Default for Dialer {
 
 impl Dialer {
     fn new(kind: Kind) -> Dialer {
-        let pong_timeout = match kind {
-            Kind::Tcp(_) => PONG_TIMEOUT,
-            Kind::Other(_) => SIMULATED_PONG_TIMEOUT,
-        };
         Dialer {
             kind,
             allows_plaintext: false,
             ping_interval: PING_INTERVAL,
-            pong_timeout,
+            peers: None,
+            has_only_small_messages: false,
             traffic: Traffic {
                 transferred: Arc::default(),
                 on_received: drop,
@@ -91,13 +97,26 @@ impl Dialer {
         }
     }
 
-    /// Closes a connection if a ping gets no response within `pong_timeout`. Only for connections with small
-    /// messages: the response to a ping waits behind other data.
-    pub fn with_pong_timeout(self, pong_timeout: Duration) -> Dialer {
-        Dialer {
-            pong_timeout: pong_timeout.min(self.pong_timeout),
-            ..self
-        }
+    /// Returns the dialer of a member. Its clones share the addresses of each peer, and the attempts to
+    /// connect to it. The connect timeout of an endpoint ends only the wait of the caller, not the attempt.
+    #[doc(hidden)]
+    pub fn for_peers(mut self, waits: PeerWaits) -> Dialer {
+        self.peers = Some(Arc::new(Peers::new(waits)));
+        self.with_ping_interval(waits.ping_interval)
+    }
+
+    /// States that the connections carry only small messages, so that no slow transfer can explain their
+    /// silence. See [`PeerWaits::silence_timeout`].
+    #[doc(hidden)]
+    pub fn for_small_messages(mut self) -> Dialer {
+        self.has_only_small_messages = true;
+        self
+    }
+
+    /// Returns why the lookup of the peer `host:port` fails, if it does.
+    #[doc(hidden)]
+    pub fn lookup_error(&self, addr: &str) -> Option<String> {
+        self.peers.as_ref()?.get(addr).addresses.lookup_error()
     }
 
     /// Connects without TLS if a TLS handshake fails. An attacker on the network can force this.
@@ -173,55 +192,47 @@ impl Dialer {
     /// Returns a channel that connects on first use, and reconnects after a failure. Never blocks.
     #[doc(hidden)]
     pub fn lazy(&self, endpoint: Endpoint) -> Channel {
-        let endpoint = self.with_http2_options(endpoint);
-        match &self.kind {
-            Kind::Tcp(tls) => {
-                let (endpoint, connector) = self.tcp(endpoint, tls);
-                endpoint.connect_with_connector_lazy(connector)
-            }
-            Kind::Other(dial) => dial.lazy(endpoint),
-        }
+        let connector = self.connector(&endpoint);
+        self.with_http2_options(endpoint)
+            .connect_with_connector_lazy(connector)
     }
 
     /// Returns a connected channel.
     #[doc(hidden)]
     pub async fn connect(&self, endpoint: Endpoint) -> Result<Channel, Error> {
-        let endpoint = self.with_http2_options(endpoint);
-        match &self.kind {
-            Kind::Tcp(tls) => {
-                let (endpoint, connector) = self.tcp(endpoint, tls);
-                endpoint.connect_with_connector(connector).await
-            }
-            Kind::Other(dial) => dial.connect(endpoint).await,
-        }
+        let connector = self.connector(&endpoint);
+        self.with_http2_options(endpoint)
+            .connect_with_connector(connector)
+            .await
     }
 
     fn with_http2_options(&self, endpoint: Endpoint) -> Endpoint {
-        endpoint
+        let pong_timeout = match self.kind {
+            Kind::Tcp(_) => PONG_TIMEOUT,
+            Kind::Other(_) => SIMULATED_PONG_TIMEOUT,
+        };
+        let endpoint = endpoint
             .http2_keep_alive_interval(self.ping_interval)
             .keep_alive_while_idle(true)
-            .keep_alive_timeout(self.pong_timeout)
+            .keep_alive_timeout(pong_timeout)
             // h2 counts late responses to canceled calls as errors, and closes the connection after 1024.
-            .http2_max_local_error_reset_streams(None)
-    }
-
-    fn tcp(&self, endpoint: Endpoint, tls: &Option<TlsConnector>) -> (Endpoint, TcpConnector) {
-        let mut http = HttpConnector::new();
-        let timeout = endpoint.get_connect_timeout().unwrap_or(ACCEPT_TIMEOUT);
-        http.set_connect_timeout(Some(timeout.min(ACCEPT_TIMEOUT)));
-        let connector = TcpConnector {
-            http,
-            tls: tls.clone(),
-            allows_plaintext: self.allows_plaintext,
-            ping_interval: self.ping_interval,
-            traffic: self.traffic.clone(),
-        };
+            .http2_max_local_error_reset_streams(None);
         let mut origin = endpoint.uri().clone().into_parts();
         origin.scheme = Some(Scheme::HTTPS);
-        match Uri::from_parts(origin) {
+        match (Uri::from_parts(origin), &self.kind) {
             // The connector gets the address with `http`, because tonic rejects `https` without its own TLS.
-            Ok(origin) if tls.is_some() => (endpoint.origin(origin), connector),
-            _ => (endpoint, connector),
+            (Ok(origin), Kind::Tcp(Some(_))) => endpoint.origin(origin),
+            _ => endpoint,
+        }
+    }
+
+    fn connector(&self, endpoint: &Endpoint) -> Connector {
+        let addr = endpoint.uri().authority().map_or("", |addr| addr.as_str());
+        let timeout = endpoint.get_connect_timeout().unwrap_or(ACCEPT_TIMEOUT);
+        Connector {
+            dialer: self.clone(),
+            peer: self.peers.as_ref().map(|peers| peers.get(addr)),
+            accept_timeout: timeout.min(ACCEPT_TIMEOUT),
         }
     }
 }
@@ -260,50 +271,88 @@ impl Interceptor for Traffic {
     }
 }
 
-/// Connects over TCP, runs the TLS handshake, and waits for the first response of the server.
+/// Opens the connections of one channel.
 #[derive(Clone)]
-struct TcpConnector {
-    http: HttpConnector,
-    tls: Option<TlsConnector>,
-    allows_plaintext: bool,
-    ping_interval: Duration,
-    traffic: Traffic,
+struct Connector {
+    dialer: Dialer,
+    /// Set if a member connects.
+    peer: Option<Arc<Peer>>,
+    accept_timeout: Duration,
 }
 
-impl TcpConnector {
-    async fn connect(mut self, uri: Uri) -> Result<Http2Stream, Box<dyn StdError + Send + Sync>> {
-        let host = uri.host().unwrap_or_default().to_owned();
-        loop {
-            let stream = self.http.call(uri.clone()).await?.into_inner();
-            set_socket_options(&stream)?;
-            let Some(tls) = self.tls.take() else {
-                return Ok(Http2Stream::open(stream).await?);
-            };
-            let connected = tls.connect(stream, &host).await;
-            if connected.is_ok() || !self.allows_plaintext {
-                return Ok(connected?);
-            }
+impl Connector {
+    /// Returns a connection that ends if it is silent.
+    async fn connect(self, uri: Uri) -> io::Result<Box<dyn ByteStream>> {
+        let Self { dialer, peer, .. } = self.clone();
+        let attempt = move || self.clone().attempt(uri.clone());
+        let stream = match &peer {
+            Some(peer) => peer.attempts.connect(attempt.clone()).await?,
+            None => attempt().await?,
+        };
+        if let Kind::Other(_) = dialer.kind {
+            return Ok(stream);
         }
+        let check = move || attempt().map_ok(drop).err_into();
+        let mut stream =
+            ProgressTimeout::with_server_check(stream, dialer.traffic, dialer.ping_interval, check);
+        if let Some(peer) = peer {
+            stream.share_silence(peer.silence.clone(), dialer.has_only_small_messages);
+        }
+        Ok(Box::new(stream))
+    }
+
+    /// Connects once. Over TCP, also runs the TLS handshake, and waits for the first response of the server.
+    async fn attempt(self, uri: Uri) -> io::Result<Box<dyn ByteStream>> {
+        let tls = match &self.dialer.kind {
+            Kind::Tcp(tls) => tls.as_ref(),
+            Kind::Other(dial) => return dial.connect(uri).await,
+        };
+        let mut opened = self.handshake(self.connect_tcp(&uri).await?, &uri, tls).await;
+        if opened.is_err() && tls.is_some() && self.dialer.allows_plaintext {
+            opened = self.handshake(self.connect_tcp(&uri).await?, &uri, None).await;
+        }
+        Ok(Box::new(opened?))
+    }
+
+    async fn connect_tcp(&self, uri: &Uri) -> io::Result<TcpStream> {
+        if let Some(peer) = &self.peer {
+            return peer.connect_tcp().await;
+        }
+        let mut http = HttpConnector::new();
+        http.set_connect_timeout(Some(self.accept_timeout));
+        let stream = http.call(uri.clone()).await.map_err(io::Error::other)?;
+        set_socket_options(stream.inner())?;
+        Ok(stream.into_inner())
+    }
+
+    async fn handshake(
+        &self,
+        stream: TcpStream,
+        uri: &Uri,
+        tls: Option<&TlsConnector>,
+    ) -> io::Result<Http2Stream> {
+        let addr = stream.peer_addr();
+        let stream = match tls {
+            Some(tls) => tls.connect(stream, uri.host().unwrap_or_default()).await?,
+            None => Http2Stream::open(stream).await?,
+        };
+        if let (Some(peer), Ok(addr)) = (&self.peer, addr) {
+            peer.addresses.record_working(addr);
+        }
+        Ok(stream)
     }
 }
 
-impl Service<Uri> for TcpConnector {
-    type Response = TokioIo<ProgressTimeout<Http2Stream, Traffic>>;
-    type Error = Box<dyn StdError + Send + Sync>;
-    type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
+impl Service<Uri> for Connector {
+    type Response = TokioIo<Box<dyn ByteStream>>;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<Self::Response>>;
 
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
-        self.http.poll_ready(cx).map_err(Into::into)
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let connector = self.clone();
-        Box::pin(async move {
-            let stream = connector.clone().connect(uri.clone()).await?;
-            let (ping_interval, traffic) = (connector.ping_interval, connector.traffic.clone());
-            let connect_again = move || connector.clone().connect(uri.clone()).map_ok(drop);
-            let stream = ProgressTimeout::with_server_check(stream, traffic, ping_interval, connect_again);
-            Ok(TokioIo::new(stream))
-        })
+        Box::pin(self.clone().connect(uri).map_ok(TokioIo::new))
     }
 }

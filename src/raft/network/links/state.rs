@@ -1,0 +1,241 @@
+//! Records the results of probes, logs outages, and concludes whether this member can lead.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nezha_api::peer::IdentifyResponse;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::failure::{Cause, Failure};
+use crate::leadership::rank::Handicap;
+use crate::timing::Timing;
+use crate::types::{NodeId, StoredMembership, is_quorum};
+
+/// Round trips of a call on a new connection: TCP, TLS, the start of HTTP/2, and the call.
+const NEW_CONNECTION_ROUND_TRIPS: u32 = 4;
+
+/// The connection that a probe uses. A link needs both kinds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Probe {
+    /// The connection for heartbeats and votes.
+    Open,
+    /// A new one. A firewall or a wrong certificate may leave only the open connections working.
+    New,
+}
+
+/// The link from this member to another one.
+#[derive(Debug, Clone)]
+pub struct LinkStatus {
+    /// Name of the other member.
+    pub name: String,
+    /// The called peer address.
+    pub addr: String,
+    /// Duration and last error of an outage. `None` if the link works, or has failed only briefly.
+    pub outage: Option<(Duration, Failure)>,
+}
+
+#[derive(Default)]
+struct Link {
+    name: String,
+    addr: String,
+    /// Start and last error of the consecutive failures of each kind of probe.
+    failures: BTreeMap<Probe, (Instant, Failure)>,
+    /// The logged cause of the current outage.
+    reported: Option<Cause>,
+    has_worked: bool,
+    /// Durations of the last two probes. One of them may include an outage.
+    round_trips: [Duration; 2],
+    /// First and last of the consecutive responses in which the other member has stated that it cannot call
+    /// this one, and can work without it.
+    complaint: Option<(Instant, Instant)>,
+    probe_due: Arc<Notify>,
+}
+
+impl Link {
+    fn outage(&self) -> Option<(Duration, Failure)> {
+        let since = self.failures.values().map(|(since, _)| *since).min()?;
+        let (_, failure) = self.failures.values().next()?;
+        Some((since.elapsed(), failure.clone()))
+    }
+
+    /// Logs the outage once it has lasted, and again if a misconfiguration turns out to be its cause.
+    fn report(&mut self, timing: Timing) {
+        let Some((duration, Failure { cause, text })) = self.outage() else {
+            return;
+        };
+        let is_due = match self.reported {
+            Some(logged) => cause != logged && cause.is_misconfiguration(),
+            None if self.has_worked || cause.is_misconfiguration() => duration >= timing.outage(),
+            // The members of a cluster do not start at the same moment.
+            None => duration >= timing.attempt_timeout(),
+        };
+        if is_due {
+            self.reported = Some(cause);
+            tracing::warn!(
+                peer = self.name,
+                addr = self.addr,
+                cause = cause.label(),
+                error = text,
+                "peer unreachable from this member, retrying"
+            );
+        }
+    }
+}
+
+#[derive(Default)]
+struct LinksState {
+    membership: Arc<StoredMembership>,
+    is_leader: bool,
+    links: BTreeMap<NodeId, Link>,
+}
+
+/// The links of this member. A link without a failed probe counts as working. Clones share them.
+#[derive(Clone)]
+pub(crate) struct Links {
+    node_id: NodeId,
+    timing: Timing,
+    state: Arc<Mutex<LinksState>>,
+}
+
+impl Links {
+    pub(crate) fn new(node_id: NodeId, timing: Timing) -> Self {
+        let state = Arc::default();
+        Self {
+            node_id,
+            timing,
+            state,
+        }
+    }
+
+    /// Sets the members to probe, with their addresses.
+    pub(super) fn set_targets(
+        &self,
+        membership: Arc<StoredMembership>,
+        is_leader: bool,
+        targets: &BTreeMap<NodeId, String>,
+    ) {
+        let mut state = self.state.lock();
+        state.links.retain(|id, _| targets.contains_key(id));
+        for (id, node) in membership.nodes() {
+            if let Some(addr) = targets.get(id) {
+                let link = state.links.entry(*id).or_default();
+                link.name.clone_from(&node.name);
+                link.addr.clone_from(addr);
+            }
+        }
+        (state.membership, state.is_leader) = (membership, is_leader);
+    }
+
+    pub(super) fn record_response(&self, probe: Probe, member: &IdentifyResponse, round_trip: Duration) {
+        let LinksState {
+            membership, links, ..
+        } = &mut *self.state.lock();
+        let Some(link) = links.get_mut(&member.node_id) else {
+            return;
+        };
+        let outage = link.outage();
+        link.has_worked = true;
+        if link.failures.remove(&probe).is_some() && probe == Probe::Open {
+            // Both kinds have failed for the same reason, or the next probe shows the difference.
+            link.failures.clear();
+        }
+        if let Some((duration, _)) = outage
+            && link.failures.is_empty()
+            && link.reported.take().is_some()
+        {
+            let seconds = duration.as_secs();
+            tracing::info!(
+                peer = link.name,
+                addr = link.addr,
+                seconds,
+                "peer reachable again"
+            );
+        }
+        if probe == Probe::Open {
+            link.round_trips = [link.round_trips[1], round_trip];
+            let reaches = |id| !member.unreachable_ids.contains(&id);
+            let can_work = is_quorum(membership, reaches) && Handicap::of(member) < Handicap::HangingDisk;
+            let now = Instant::now();
+            let first = link.complaint.map_or(now, |(first, _)| first);
+            link.complaint = (can_work && !reaches(self.node_id)).then_some((first, now));
+        }
+    }
+
+    pub(super) fn record_failure(&self, probe: Probe, id: NodeId, failure: Failure) {
+        if let Some(link) = self.state.lock().links.get_mut(&id) {
+            let since = link
+                .failures
+                .get(&probe)
+                .map_or_else(Instant::now, |(since, _)| *since);
+            link.failures.insert(probe, (since, failure));
+            link.complaint.take_if(|_| probe == Probe::Open);
+            link.report(self.timing);
+        }
+    }
+
+    /// Returns the notification that starts the next probe of member `id` early.
+    pub(crate) fn probe_due(&self, id: NodeId) -> Arc<Notify> {
+        self.read(id, |link| link.probe_due.clone())
+    }
+
+    /// Whether member `id` has responded to the last probe on the connection for votes.
+    pub(crate) fn responds(&self, id: NodeId) -> bool {
+        !self.read(id, |link| link.failures.contains_key(&Probe::Open))
+    }
+
+    /// Returns the time in which member `id` responds to a small call, even on a new connection.
+    pub(crate) fn response_wait(&self, id: NodeId) -> Duration {
+        let [one, other] = self.read(id, |link| link.round_trips);
+        self.timing.redial() + one.min(other) * NEW_CONNECTION_ROUND_TRIPS
+    }
+
+    fn read<T: Default>(&self, id: NodeId, read: impl FnOnce(&Link) -> T) -> T {
+        self.state.lock().links.get(&id).map(read).unwrap_or_default()
+    }
+
+    /// Whether a majority of the voters cannot call this member, and can work without it. This member must
+    /// then neither lead nor campaign: its heartbeats would arrive, but no forwarded call.
+    pub(crate) fn is_uncallable(&self) -> bool {
+        let state = self.state.lock();
+        // After an outage in both directions, the other members may reconnect later than this one.
+        let has_lasted = |(first, last): (Instant, Instant)| last - first >= self.timing.outage();
+        let complains = |id| {
+            state
+                .links
+                .get(&id)
+                .and_then(|link| link.complaint)
+                .is_some_and(has_lasted)
+        };
+        !state.links.is_empty() && is_quorum(&state.membership, complains)
+    }
+
+    /// Whether the links of this member make it a bad leader. Raft itself replaces a leader that reaches no
+    /// majority.
+    pub(crate) fn prevent_leading(&self) -> bool {
+        if self.is_uncallable() {
+            return true;
+        }
+        let state = self.state.lock();
+        let works = |id| state.links.get(&id).is_none_or(|link| link.reported.is_none());
+        !state.is_leader && !is_quorum(&state.membership, works)
+    }
+
+    /// Returns the members whose last probe of either kind has failed.
+    pub(crate) fn unreachable_ids(&self) -> Vec<NodeId> {
+        let state = self.state.lock();
+        let failing = state.links.iter().filter(|(_, link)| !link.failures.is_empty());
+        failing.map(|(id, _)| *id).collect()
+    }
+
+    pub(crate) fn statuses(&self) -> Vec<LinkStatus> {
+        let status = |link: &Link| LinkStatus {
+            name: link.name.clone(),
+            addr: link.addr.clone(),
+            outage: link.reported.and_then(|_| link.outage()),
+        };
+        self.state.lock().links.values().map(status).collect()
+    }
+}
