@@ -12,9 +12,15 @@ reachable="ack-before-fsync apply-before-commit flush-without-log purge-past-flu
     progress-overtakes-event slow-watch-loses-event event-before-commit watch-misses-start
     follower-reuses-read-index resend-before-fence answer-of-other-write
     compared-value-outdated snapshot-misses-users token-outlives-password restore-keeps-revision"
+# These bugs need slow links or disks. Quick runs find the others sooner, because they have more operations.
+slow="late-vote-dropped late-heartbeat-dropped"
 failed=0
-for bug in ${*:-$reachable}; do
-    if ! NEZHA_PLANTED_BUG=$bug target/planted/nezha-sim --seeds 1..501 --until-found; then
+for bug in ${*:-$reachable $slow}; do
+    conditions=(--conditions 0/0)
+    if [[ " $slow " == *" $bug "* ]]; then
+        conditions=()
+    fi
+    if ! NEZHA_PLANTED_BUG=$bug target/planted/nezha-sim --seeds 1..501 --until-found "${conditions[@]}"; then
         failed=1
     fi
 done

@@ -29,8 +29,9 @@ pub struct JoinError(String);
 
 /// Executor of a simulation, which runs everything on one thread.
 pub trait SimulatedExecutor: Send + Sync {
-    /// Schedules `work`, which does not call [`SimulatedExecutor::block_on`].
-    fn spawn_blocking(&self, work: Work);
+    /// Schedules `work`, which does not call [`SimulatedExecutor::block_on`]. The future is ready when the
+    /// simulated duration of the work has passed. The work also runs if the future is dropped.
+    fn spawn_blocking(&self, work: Work) -> BoxFuture<'static, ()>;
     /// Schedules `work`, which may call [`SimulatedExecutor::block_on`].
     fn spawn_detached(&self, work: Work);
     /// Runs other work until `until` is ready. Called only within work that was passed to
@@ -97,9 +98,10 @@ impl Executor {
                 .boxed();
         };
         let (done, result) = oneshot::channel();
-        simulated.spawn_blocking(Box::new(move || {
+        let elapsed = simulated.spawn_blocking(Box::new(move || {
             let _ = done.send(work());
         }));
+        let result = elapsed.then(|()| result);
         result.map_err(|error| JoinError(error.to_string())).boxed()
     }
 

@@ -56,6 +56,10 @@ const NAMES: &[&str] = &[
     "answer-of-other-write",
     // A member whose connection the leader refuses starts an election without asking the others.
     "depose-alone",
+    // A candidate drops a vote that arrives late.
+    "late-vote-dropped",
+    // A leader drops the late response to a heartbeat.
+    "late-heartbeat-dropped",
     // A leader whose disk hangs keeps leadership.
     "hung-leader-stays",
     // A snapshot lacks its last batch of values.

@@ -40,6 +40,8 @@ pub struct Clients {
     pub watchers: usize,
     /// Operations per second of all clients together.
     pub rate: u32,
+    /// Factor of all timeouts.
+    pub slowdown: u32,
     /// Records all operations.
     pub recorder: Arc<Recorder>,
     /// Signals from and to the simulation.
@@ -58,11 +60,12 @@ impl Clients {
         let names: Vec<String> = self.hosts.iter().map(|host| host.name.clone()).collect();
         let endpoints: Vec<String> = names.iter().map(|name| client_addr(name)).collect();
         if self.has_users {
-            users::enable(&names[0]).await?;
+            users::enable(&names[0], self.slowdown).await?;
         }
         self.signals.started.store(true, Ordering::Relaxed);
         let plan = Plan {
             roaming: None,
+            slowdown: self.slowdown,
             seed: self.seed,
             names: &names,
             endpoints: &endpoints,
@@ -86,13 +89,14 @@ impl Clients {
             checks.push(tokio::spawn(users::check(
                 names.clone(),
                 self.seed,
+                self.slowdown,
                 self.signals.clone(),
             )));
         }
         if let Some(backups) = self.backups {
             let (names, signals) = (names.clone(), self.signals.clone());
             checks.push(tokio::spawn(async move {
-                let chains = backup::copy(&names, !self.seed, &signals.stop).await;
+                let chains = backup::copy(&names, !self.seed, self.slowdown, &signals.stop).await;
                 *backups.lock() = chains;
                 Ok(())
             }));

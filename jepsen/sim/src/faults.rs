@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use nezha_jepsen::cluster::ClosedPorts;
 use nezha_vlog::fs::InjectedError;
 use rand::RngExt;
 
+use crate::env::firewall;
 use crate::env::host::Bootstrap;
 use crate::env::net::{self, client_addr};
 use crate::operator::Request;
@@ -131,6 +133,16 @@ impl Runner<'_> {
                     self.set_link(*link);
                 }
                 self.after(*duration, Scheduled::EndPartition(links));
+            }
+            Fault::ClosedPorts {
+                target,
+                ports,
+                duration,
+            } => {
+                self.count_fault(name);
+                let machine = self.sim.lookup(self.hosts[self.resolve(*target)].name.as_str());
+                firewall::close(machine, *ports);
+                self.after(*duration, Scheduled::OpenPorts(machine));
             }
             Fault::Delay { links, duration } => {
                 self.count_fault(name);
@@ -313,7 +325,7 @@ impl Runner<'_> {
             return false;
         };
         let (target, duration) = (Target::Member(leader), Duration::from_secs(3600));
-        let fault = match self.rng.random_range(0..6) {
+        let fault = match self.rng.random_range(0..8) {
             0 => Fault::Crash {
                 target,
                 kind: CrashKind::Kill,
@@ -328,6 +340,11 @@ impl Runner<'_> {
             4 => Fault::SlowDisk {
                 target,
                 speed: DiskSpeed::Slow,
+                duration,
+            },
+            5 | 6 => Fault::ClosedPorts {
+                target,
+                ports: ClosedPorts::draw(&mut self.rng),
                 duration,
             },
             _ => Fault::SlowDisk {

@@ -13,6 +13,7 @@ pub mod many;
 mod operator;
 mod ordinary_day;
 pub mod plan;
+mod progress;
 pub mod run;
 mod runner;
 mod signals;

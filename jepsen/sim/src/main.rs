@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use clap::Parser;
 use nezha_sim::many::{self, Load, SeedResult};
-use nezha_sim::plan::Schedule;
+use nezha_sim::plan::{Conditions, Schedule};
 use nezha_sim::run::{RunOptions, run};
 use nezha_sim::seal;
 
@@ -42,12 +42,16 @@ struct Args {
     /// Stops at the first seed that fails, and succeeds only if one does: for planted bugs
     #[arg(long, requires = "seeds")]
     until_found: bool,
-    /// Simulated duration of load and faults, in seconds
+    /// Simulated duration of load and faults, in seconds. Slow conditions multiply it
     #[arg(long, default_value_t = SECONDS)]
     seconds: u64,
     /// Kind of the run
     #[arg(long, value_enum, default_value_t)]
     schedule: Schedule,
+    /// Round trips and syncs in milliseconds, for all members or for each: 0/0 (quick), 300/0,500,500
+    /// [default: drawn from the seed if the schedule is mixed, else 0/0]
+    #[arg(long, value_name = "ROUND_TRIPS/SYNCS")]
+    conditions: Option<Conditions>,
     /// Numbers of planned faults to leave out
     #[arg(long, value_delimiter = ',')]
     without: Vec<usize>,
@@ -55,7 +59,7 @@ struct Args {
     #[arg(long, requires = "seed")]
     shrink: bool,
     /// Counts the messages and syncs of a write without faults, and prints a line of JSON for each case
-    #[arg(long, conflicts_with_all = ["seeds", "shrink"])]
+    #[arg(long, conflicts_with_all = ["seeds", "shrink", "conditions"])]
     write_cost: bool,
     /// Prints all events with their times
     #[arg(long)]
@@ -73,6 +77,7 @@ fn main() -> ExitCode {
     let load = Load {
         seconds: args.seconds,
         schedule: args.schedule,
+        conditions: args.conditions,
     };
     let done = match (&args.seeds, args.shrink) {
         (Some(seeds), _) => range(seeds).and_then(|seeds| {
@@ -159,7 +164,10 @@ fn replay(seed: u64, load: Load, without: &BTreeSet<usize>) -> String {
         Schedule::Mixed => String::new(),
         other => format!(" --schedule {other}"),
     };
-    format!("nezha-sim --seed {seed}{seconds}{schedule}{without}")
+    let conditions = load
+        .conditions
+        .map_or(String::new(), |conditions| format!(" --conditions {conditions}"));
+    format!("nezha-sim --seed {seed}{seconds}{schedule}{conditions}{without}")
 }
 
 /// Runs one seed in this process. Returns whether it passed.
@@ -178,6 +186,7 @@ fn play(args: &Args, load: Load) -> bool {
         seed,
         duration: Duration::from_secs(load.seconds),
         schedule: load.schedule,
+        conditions: load.conditions,
         without: without.clone(),
     };
     let simulation = std::thread::spawn(move || {
@@ -200,7 +209,8 @@ fn play(args: &Args, load: Load) -> bool {
         }
     }
     nezha_support::outln!(
-        "seed {seed}: {} operations ({} ok), {} watch events, {:.1} s simulated, faults {:?}, trace {}",
+        "seed {seed} ({}): {} operations ({} ok), {} watch events, {:.1} s simulated, faults {:?}, trace {}",
+        line.conditions,
         line.operations,
         line.ok,
         line.events,

@@ -10,7 +10,7 @@ use anyhow::{Context, Result, bail};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::plan::Schedule;
+use crate::plan::{Conditions, Schedule};
 use crate::run::RunResult;
 
 /// Seeds between two progress messages.
@@ -21,6 +21,8 @@ const PROGRESS_SEEDS: u64 = 250;
 pub struct SeedResult {
     /// The seed.
     pub seed: u64,
+    /// Round trips and syncs, in the form of `--conditions`.
+    pub conditions: String,
     /// Violated invariants and other errors; empty if the run passed.
     pub violations: Vec<String>,
     /// Number of client operations.
@@ -52,6 +54,7 @@ impl SeedResult {
     pub fn of(seed: u64, ran: &RunResult) -> SeedResult {
         SeedResult {
             seed,
+            conditions: ran.conditions.to_string(),
             violations: ran.violations.clone(),
             operations: ran.history.operations.len() as u64,
             ok: ran.ok as u64,
@@ -75,6 +78,8 @@ pub struct Load {
     pub seconds: u64,
     /// Kind of the runs.
     pub schedule: Schedule,
+    /// Replaces the conditions of each seed.
+    pub conditions: Option<Conditions>,
 }
 
 fn command(seed: u64, load: Load) -> Result<Command> {
@@ -84,6 +89,9 @@ fn command(seed: u64, load: Load) -> Result<Command> {
         .args(["--seed", &seed.to_string()])
         .args(["--seconds", &load.seconds.to_string()])
         .args(["--schedule", &load.schedule.to_string()]);
+    if let Some(conditions) = load.conditions {
+        command.args(["--conditions", &conditions.to_string()]);
+    }
     Ok(command)
 }
 
@@ -188,7 +196,7 @@ pub fn all(seeds: Range<u64>, jobs: usize, load: Load, until_found: bool) -> Res
                     match (&mut *sum, line) {
                         (Ok(sum), Ok(line)) => {
                             if let Some(first) = line.violations.first() {
-                                nezha_support::outln!("seed {seed} FAILED: {first}");
+                                nezha_support::outln!("seed {seed} ({}) FAILED: {first}", line.conditions);
                                 if until_found {
                                     next.store(seeds.end, Ordering::Relaxed);
                                 }

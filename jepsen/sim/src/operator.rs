@@ -66,10 +66,10 @@ impl OperatorQueue {
 }
 
 /// Executes requests forever. Failed calls are ignored, because members may be down.
-pub async fn run(queue: OperatorQueue, endpoints: Vec<String>) -> turmoil::Result {
+pub async fn run(queue: OperatorQueue, endpoints: Vec<String>, slowdown: u32) -> turmoil::Result {
     let options = ClientOptions {
-        timeout: Duration::from_secs(3),
-        attempt_timeout: Duration::from_secs(1),
+        timeout: Duration::from_secs(3) * slowdown,
+        attempt_timeout: Duration::from_secs(1) * slowdown,
         connect_timeout: Duration::from_millis(500),
         dialer: dialer(),
         ..ClientOptions::default()
@@ -93,8 +93,8 @@ pub async fn run(queue: OperatorQueue, endpoints: Vec<String>) -> turmoil::Resul
             Some(Request::Admin(AdminCall::Purge, endpoint)) => {
                 let _ = client.purge(&endpoint, 0).await;
             }
-            Some(Request::Add(name)) => join(&queue, &client, &name).await,
-            Some(Request::Remove(name)) => leave(&queue, &client, &name).await,
+            Some(Request::Add(name)) => join(&queue, &client, &name, PAUSE * slowdown).await,
+            Some(Request::Remove(name)) => leave(&queue, &client, &name, PAUSE * slowdown).await,
         }
     }
 }
@@ -107,13 +107,13 @@ fn is_refused(error: &ClientError, because: Reason) -> bool {
 }
 
 /// Adds a member, has it started, and promotes it once it has caught up.
-async fn join(queue: &OperatorQueue, client: &Client, name: &str) {
+async fn join(queue: &OperatorQueue, client: &Client, name: &str, pause: Duration) {
     for _ in 0..ATTEMPTS {
         match client
             .member_add(name, &peer_addr(name), &client_addr(name))
             .await
         {
-            Err(error) if !is_refused(&error, Reason::MemberExists) => sleep(PAUSE).await,
+            Err(error) if !is_refused(&error, Reason::MemberExists) => sleep(pause).await,
             _ => {
                 queue.state().added.push(name.to_owned());
                 break;
@@ -125,16 +125,16 @@ async fn join(queue: &OperatorQueue, client: &Client, name: &str) {
         if client.member_promote(&member).await.is_ok() {
             return;
         }
-        sleep(PAUSE).await;
+        sleep(pause).await;
     }
 }
 
 /// Removes a member.
-async fn leave(queue: &OperatorQueue, client: &Client, name: &str) {
+async fn leave(queue: &OperatorQueue, client: &Client, name: &str, pause: Duration) {
     let member = MemberRef::Name(name.to_owned());
     for _ in 0..ATTEMPTS {
         match client.member_remove(&member).await {
-            Err(error) if !is_refused(&error, Reason::MemberNotFound) => sleep(PAUSE).await,
+            Err(error) if !is_refused(&error, Reason::MemberNotFound) => sleep(pause).await,
             _ => return queue.state().removed.push(name.to_owned()),
         }
     }

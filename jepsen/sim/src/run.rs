@@ -23,19 +23,22 @@ use crate::env::host::{Bootstrap, Host};
 use crate::env::net::client_addr;
 use crate::operator::{self, OperatorQueue};
 use crate::ordinary_day;
-use crate::plan::{self, Schedule};
+use crate::plan::{self, Conditions, Schedule};
 use crate::runner::{Runner, record_panics};
 use crate::signals::Signals;
 
 pub use crate::runner::{RunOptions, RunResult};
 
-const TICK: Duration = Duration::from_millis(1);
+/// Step of the simulated network in a quick run, and in a slow run, which lasts longer.
+const QUICK_TICK: Duration = Duration::from_millis(1);
+const SLOW_TICK: Duration = Duration::from_millis(5);
+/// Operations per second of all clients together, in a quick run and in a slow run.
+const QUICK_RATE: u32 = 200;
+const SLOW_RATE: u32 = 40;
 /// Time limit until a new cluster serves requests.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time limit until all members have the same data after the repair.
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(40);
-/// Time limit until a healthy majority acknowledges a write.
-const PROGRESS_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time limit of the final reads.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -60,10 +63,19 @@ pub fn run(options: &RunOptions) -> RunResult {
     let mut rng = StdRng::seed_from_u64(options.seed);
     let members = if rng.random_ratio(1, 5) { 5 } else { 3 };
     let names: Vec<String> = (1..=members).map(|number| format!("n{number}")).collect();
+    let conditions = options.conditions.unwrap_or_else(|| match options.schedule {
+        Schedule::Mixed => Conditions::draw(options.seed, members),
+        Schedule::PowerCuts | Schedule::OrdinaryDay => Conditions::default(),
+    });
+    let (tick, rate) = if conditions.is_quick() {
+        (QUICK_TICK, QUICK_RATE)
+    } else {
+        (SLOW_TICK, SLOW_RATE)
+    };
     let mut builder = turmoil::Builder::new();
     builder
         .rng_seed(rng.random())
-        .tick_duration(TICK)
+        .tick_duration(tick)
         .tcp_capacity(1 << 16)
         .enable_random_order()
         .min_message_latency(Duration::from_micros(100))
@@ -89,7 +101,8 @@ pub fn run(options: &RunOptions) -> RunResult {
         workloads: workloads(rng.random_ratio(1, LONG_ONE_IN)),
         clients: 16,
         watchers: 3,
-        rate: 200,
+        rate,
+        slowdown: conditions.slowdown(),
         recorder: recorder.clone(),
         signals: signals.clone(),
     };
@@ -114,25 +127,30 @@ pub fn run(options: &RunOptions) -> RunResult {
         schedule: options.schedule,
         is_history_off: !is_ordinary_day && rng.random_ratio(1, HISTORY_OFF_ONE_IN),
         rng,
-        steps: 0,
+        conditions,
         trace: Sha256::new(),
         ran: RunResult {
+            conditions,
             planned: plan.len(),
             ..RunResult::default()
         },
     };
+    runner.say(format!(
+        "{members} members, round trips/syncs in ms: {conditions}"
+    ));
     for (name, seed) in names.iter().zip(seeds) {
         runner.add(name, Bootstrap::Initial(names.clone()), seed);
     }
     clients.hosts.clone_from(&runner.hosts);
-    if is_ordinary_day {
+    if is_ordinary_day && conditions.is_quick() {
         runner.move_members_apart();
     }
     if runner.wait_for(
         "the cluster serves requests",
         BOOTSTRAP_TIMEOUT,
         Runner::is_serving,
-    ) {
+    ) && runner.check_idle_cluster()
+    {
         let shared = signals.clone();
         runner.sim.client("clients", async move {
             if let Err(error) = clients.run().await {
@@ -142,10 +160,13 @@ pub fn run(options: &RunOptions) -> RunResult {
             Ok(())
         });
         let endpoints = names.iter().map(|name| client_addr(name)).collect();
-        runner.sim.client("operator", operator::run(queue, endpoints));
+        runner
+            .sim
+            .client("operator", operator::run(queue, endpoints, conditions.slowdown()));
         runner.wait_for("clients start", BOOTSTRAP_TIMEOUT, |_| {
             signals.started.load(Ordering::Relaxed)
         });
+        runner.check_loaded_cluster();
         runner.play(options, &plan);
         runner.heal();
         if options.schedule == Schedule::Mixed {
@@ -187,21 +208,6 @@ fn workloads(long: bool) -> Vec<Arc<dyn Workload>> {
 }
 
 impl Runner<'_> {
-    /// Checks that the other members acknowledge a write while a fault of the leader remains. (R25)
-    fn check_progress(&mut self) {
-        let is_settled = |runner: &Runner<'_>| runner.is_serving() && !runner.operator.is_busy();
-        if self.wait_for("all members run", CONVERGE_TIMEOUT, is_settled) && self.inject_lasting_fault() {
-            let invoked = self.recorder.invoked();
-            let has_write = |runner: &Runner<'_>| runner.recorder.has_write_after(invoked);
-            self.wait_for(
-                "the majority acknowledges a write (R25)",
-                PROGRESS_TIMEOUT,
-                has_write,
-            );
-            self.heal();
-        }
-    }
-
     fn read(&mut self, signals: &Signals) {
         let names = self.members().map(|host| host.name.clone()).collect();
         *signals.members.lock() = names;

@@ -1,6 +1,7 @@
 //! Advances the simulation: injects scheduled faults, restarts processes and checks the invariants.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,13 +15,13 @@ use sha2::{Digest, Sha256};
 use turmoil::Sim;
 
 use crate::checks::invariants::{Invariants, Subject};
-use crate::env::host::{Bootstrap, Host, ProcessExit, Running};
-use crate::env::net;
+use crate::env::host::{Bootstrap, Host, HostOptions, ProcessExit, Running};
+use crate::env::{firewall, net};
 use crate::operator::OperatorQueue;
-use crate::plan::{self, CrashKind, DiskSpeed, PlannedFault, PowerCutPoint, Schedule};
+use crate::plan::{self, Conditions, CrashKind, DiskSpeed, PlannedFault, PowerCutPoint, Schedule};
 
-/// Steps between two checks of the invariants.
-const CHECK_STEPS: u64 = 10;
+/// Interval of the checks of the invariants, in milliseconds: a multiple of each tick.
+const CHECK_MILLIS: u128 = 10;
 /// Delay before a process that has exited is started again.
 const RESTART_MILLIS: std::ops::Range<u64> = 100..2_000;
 
@@ -34,10 +35,12 @@ const POWER_CUT_AT_START_OPERATIONS: std::ops::Range<u64> = 0..80;
 pub struct RunOptions {
     /// Determines the whole run.
     pub seed: u64,
-    /// Simulated duration of load and faults.
+    /// Simulated duration of load and faults, in a quick run.
     pub duration: Duration,
     /// Kind of the run.
     pub schedule: Schedule,
+    /// Replaces the conditions of the seed.
+    pub conditions: Option<Conditions>,
     /// Numbers of planned faults to leave out.
     pub without: BTreeSet<usize>,
 }
@@ -45,6 +48,8 @@ pub struct RunOptions {
 /// Result of a run.
 #[derive(Debug, Default)]
 pub struct RunResult {
+    /// Speeds of links and disks.
+    pub conditions: Conditions,
     /// Violated invariants and other errors.
     pub violations: Vec<String>,
     /// Events with their times.
@@ -93,6 +98,7 @@ pub(crate) enum Scheduled {
     EndPartition(Vec<(usize, usize)>),
     EndDelay((usize, usize)),
     EndLoss(Vec<(usize, usize)>),
+    OpenPorts(IpAddr),
     FreeDisk(usize),
     EndSlowDisk(usize),
     EndWrongClock(usize),
@@ -128,9 +134,9 @@ pub(crate) struct Runner<'a> {
     /// Whether all members run with `--history off`.
     pub(crate) is_history_off: bool,
     pub(crate) schedule: Schedule,
+    pub(crate) conditions: Conditions,
     pub(crate) invariants: Invariants,
     pub(crate) rng: StdRng,
-    pub(crate) steps: u64,
     pub(crate) trace: Sha256,
     pub(crate) ran: RunResult,
 }
@@ -138,7 +144,15 @@ pub(crate) struct Runner<'a> {
 impl<'a> Runner<'a> {
     /// Adds a host with an empty disk and its node.
     pub(crate) fn add(&mut self, name: &str, bootstrap: Bootstrap, seed: u64) {
-        let host = Host::new(name, bootstrap, self.schedule, self.is_history_off, seed);
+        let position = self.hosts.len();
+        let options = HostOptions {
+            schedule: self.schedule,
+            is_history_off: self.is_history_off,
+            // A fast clock shortens the timeouts, and slow conditions need the defaults.
+            has_fast_clocks: self.schedule != Schedule::OrdinaryDay && self.conditions.is_quick(),
+            sync: self.conditions.sync(position),
+        };
+        let host = Host::new(name, bootstrap, options, seed);
         self.hosts.push(host.clone());
         self.alive.push(true);
         self.may_exit.push(false);
@@ -153,6 +167,13 @@ impl<'a> Runner<'a> {
                 Ok(())
             }
         });
+        for (other, host) in self.hosts[..position].iter().enumerate() {
+            let round_trip = self.conditions.round_trip(position, other);
+            if !round_trip.is_zero() {
+                self.sim
+                    .set_link_latency(name, host.name.as_str(), round_trip / 2);
+            }
+        }
     }
 
     pub(crate) fn say(&mut self, text: String) {
@@ -173,7 +194,6 @@ impl<'a> Runner<'a> {
         if let Err(error) = self.sim.step() {
             self.violated(format!("the simulation failed: {error}"));
         }
-        self.steps += 1;
         let now = self.sim.elapsed();
         let (due, later) = std::mem::take(&mut self.scheduled)
             .into_iter()
@@ -186,7 +206,7 @@ impl<'a> Runner<'a> {
         for position in 0..self.hosts.len() {
             self.restart_ended(position);
         }
-        if self.steps.is_multiple_of(CHECK_STEPS) {
+        if now.as_millis().is_multiple_of(CHECK_MILLIS) {
             self.apply_member_changes();
             self.check_invariants();
         }
@@ -325,6 +345,7 @@ impl<'a> Runner<'a> {
                     self.set_link((link.1, link.0));
                 }
             }
+            Scheduled::OpenPorts(machine) => firewall::open(machine),
             Scheduled::FreeDisk(position) => self.hosts[position].disk().set_capacity(None),
             Scheduled::EndSlowDisk(position) => self.hosts[position].set_disk_speed(DiskSpeed::Normal),
             Scheduled::EndWrongClock(position) => self.hosts[position].set_clock_error(0),
@@ -353,12 +374,18 @@ impl<'a> Runner<'a> {
         found.map(|(_, position)| position)
     }
 
+    /// The highest term of the running members.
+    pub(crate) fn term(&self) -> u64 {
+        let running = self.members().filter_map(|host| host.running());
+        running.map(|one| one.raft.durable_term()).max().unwrap_or(0)
+    }
+
     pub(crate) fn play(&mut self, options: &RunOptions, plan: &[PlannedFault]) {
-        let begun = self.sim.elapsed();
+        let (begun, slowdown) = (self.sim.elapsed(), self.conditions.slowdown());
         let mut next = plan.iter().enumerate().peekable();
-        while self.sim.elapsed() < begun + options.duration {
+        while self.sim.elapsed() < begun + options.duration * slowdown {
             while let Some((number, planned)) =
-                next.next_if(|(_, planned)| begun + planned.at <= self.sim.elapsed())
+                next.next_if(|(_, planned)| begun + planned.at * slowdown <= self.sim.elapsed())
             {
                 if !options.without.contains(&number) {
                     self.say(format!("[{number}] {:?}", planned.fault));
@@ -371,8 +398,13 @@ impl<'a> Runner<'a> {
         }
     }
 
+    /// As [`Runner::wait_at_most`], with the time limit of a quick run, which the conditions extend.
+    pub(crate) fn wait_for(&mut self, what: &str, patience: Duration, holds: impl Fn(&Self) -> bool) -> bool {
+        self.wait_at_most(what, patience * self.conditions.slowdown(), holds)
+    }
+
     /// Steps until `holds` returns true; a timeout is a violation. Returns false after a violation.
-    pub(crate) fn wait_for(
+    pub(crate) fn wait_at_most(
         &mut self,
         what: &str,
         patience: Duration,
@@ -384,13 +416,14 @@ impl<'a> Runner<'a> {
         let begun = self.sim.elapsed();
         while !holds(self) {
             if self.sim.elapsed() > begun + patience {
-                self.violated(format!("R20: timeout after {patience:?}: {what}"));
+                let term = self.term();
+                self.violated(format!("R20: timeout after {patience:?} in term {term}: {what}"));
             }
             if !self.step() {
                 return false;
             }
         }
-        self.say(what.to_owned());
+        self.say(format!("{what}, in term {}", self.term()));
         true
     }
 

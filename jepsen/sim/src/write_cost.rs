@@ -15,7 +15,7 @@ use nezha_store::system::auth::Caller;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
-use crate::env::host::{Bootstrap, Host};
+use crate::env::host::{Bootstrap, Host, HostOptions};
 use crate::plan::Schedule;
 
 const NAMES: [&str; 3] = ["n1", "n2", "n3"];
@@ -60,11 +60,12 @@ pub fn measure(seed: u64) -> Result<Vec<WriteCost>> {
     let (load, mut hosts) = (Arc::new(Load::default()), Vec::new());
     for (name, seed) in NAMES.into_iter().zip(seed..) {
         let bootstrap = Bootstrap::Initial(NAMES.map(String::from).into());
-        // This schedule has no fast clocks.
-        let (host, load) = (
-            Host::new(name, bootstrap, Schedule::OrdinaryDay, true, seed),
-            load.clone(),
-        );
+        let options = HostOptions {
+            schedule: Schedule::OrdinaryDay,
+            is_history_off: true,
+            ..HostOptions::default()
+        };
+        let (host, load) = (Host::new(name, bootstrap, options, seed), load.clone());
         hosts.push(host.clone());
         sim.host(name, move || {
             let (host, load) = (host.clone(), load.clone());

@@ -9,6 +9,8 @@ use std::process::{Command, Output};
 use nezha_sim::many::SeedResult;
 use nezha_sim::write_cost::WriteCost;
 
+const QUICK: &str = "--conditions=0/0";
+
 /// Runs `nezha-sim` from the directory `NEZHA_BIN_DIR`, which `make test` sets to that of the release build,
 /// else the one that cargo has built for these tests.
 fn sim(args: &[&str]) -> Output {
@@ -26,8 +28,8 @@ fn line(args: &[&str]) -> SeedResult {
 #[test]
 fn the_same_seed_does_the_same() {
     let mut traces = Vec::new();
-    for seed in ["2", "3", "4", "5"] {
-        let args = ["--seed", seed, "--seconds", "8"];
+    for (seed, conditions) in [("2", "0/0"), ("3", "0/0"), ("4", "0/0"), ("5", "40/0,60,120")] {
+        let args = ["--seed", seed, "--seconds", "8", "--conditions", conditions];
         let (first, second) = (line(&args), line(&args));
         assert_eq!(first.trace, second.trace, "seed {seed}");
         assert_eq!(first.operations, second.operations);
@@ -45,7 +47,7 @@ fn the_same_seed_does_the_same() {
 
 #[test]
 fn faults_can_be_left_out_and_logs_change_nothing() {
-    let args = ["--seed", "7", "--seconds", "8"];
+    let args = ["--seed", "7", "--seconds", "8", QUICK];
     let whole = line(&args);
     assert!(whole.planned > 1 && !whole.faults.is_empty(), "{whole:?}");
     let all: Vec<String> = (0..whole.planned).map(|number| number.to_string()).collect();
@@ -70,7 +72,7 @@ fn faults_can_be_left_out_and_logs_change_nothing() {
 #[test]
 fn users_and_backups_are_checked() {
     let faults = Vec::from_iter((0..100).map(|number| number.to_string())).join(",");
-    let run = line(&["--seed", "2", "--seconds", "8", "--without", &faults]);
+    let run = line(&["--seed", "2", "--seconds", "8", QUICK, "--without", &faults]);
     assert!(run.violations.is_empty(), "{run:?}");
     assert!(run.revocations > 0 && run.restores > 0, "{run:?}");
 }
@@ -135,6 +137,14 @@ fn a_write_costs_no_more_messages_and_syncs_than_before() {
 /// Regression (R22): the stop of Raft ended the wait of a stale read, which then returned an older revision.
 #[test]
 fn a_lagging_member_returns_no_older_revision_while_it_stops() {
-    let run = line(&["--seed", "153313100"]);
+    // These faults close ports, and were no part of the failed run.
+    let run = line(&["--seed", "153313100", QUICK, "--without=6,13,24"]);
     assert!(run.violations.is_empty(), "{run:?}");
+}
+
+/// Regression (R25, R28): late votes and heartbeats were dropped, so that elections did not end.
+#[test]
+fn a_majority_works_in_the_slowest_conditions() {
+    let run = line(&["--seed", "1", "--seconds", "0", "--conditions", "300/500"]);
+    assert!(run.violations.is_empty() && run.ok > 100, "{run:?}");
 }

@@ -22,6 +22,6 @@ pub use conn::{CALL_PATIENCE, Conn, assert_refused};
 pub use isolated::{Exit, IsolatedCluster, Refused, Spec};
 pub use loopback::{Cluster, STEADY_CAMPAIGN, claim_subnet, loopback_host};
 pub use net::Network;
-pub use net::rules::Side;
+pub use net::rules::{ClosedPorts, Side};
 pub use node::{CLIENT_PORT, Node, PEER_PORT, STOP_PATIENCE, check};
 pub use wait::{SERVING_PATIENCE, block_on, eventually, retry};

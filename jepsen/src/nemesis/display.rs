@@ -57,6 +57,12 @@ impl fmt::Display for Parameters {
             Parameters::PowerCut(cut) => write!(f, "{cut}"),
             Parameters::Partition(shape) => write!(f, "{shape}"),
             Parameters::Neighbour(attack) => write!(f, "{attack}"),
+            Parameters::SlowSyncs(sync) => write!(f, "{} ms for each sync", sync.as_millis()),
+            Parameters::ClosedPorts(ports) => {
+                let verdict = if ports.refuses { "refusing" } else { "dropping" };
+                let which = if ports.cuts_established { "all" } else { "new" };
+                write!(f, "{verdict} {which} connections")
+            }
             Parameters::Loss { percent } => write!(f, "{percent} %"),
             Parameters::Delay { delay, jitter } => {
                 write!(f, "{} ms, jitter {} ms", delay.as_millis(), jitter.as_millis())

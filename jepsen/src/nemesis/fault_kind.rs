@@ -19,12 +19,16 @@ pub enum FaultKind {
     Delay,
     /// Connections that stay open but transfer no data.
     HalfOpen,
+    /// Ports that accept no connection, while outgoing connections work.
+    ClosedPorts,
     /// No space left on the disk.
     DiskFull,
     /// Failed syncs on a disk that still accepts writes.
     FsyncErrors,
     /// Throttled writes.
     SlowDisk,
+    /// Slow syncs on several members.
+    SlowSyncs,
     /// Syncs that do not return.
     HungDisk,
     /// A write or sync that fails with EIO.
@@ -79,7 +83,7 @@ pub enum FaultGroup {
 use FaultGroup::{Api, Disk, Membership, Network, Process};
 
 /// Kind, name, group, description.
-const TABLE: [(FaultKind, &str, FaultGroup, &str); 28] = [
+const TABLE: [(FaultKind, &str, FaultGroup, &str); 30] = [
     (
         FaultKind::Kill,
         "kill",
@@ -119,6 +123,12 @@ const TABLE: [(FaultKind, &str, FaultGroup, &str); 28] = [
         "connections stay open but transfer no data",
     ),
     (
+        FaultKind::ClosedPorts,
+        "closed-ports",
+        Network,
+        "the ports of a member refuse or drop connections, while its outgoing ones work",
+    ),
+    (
         FaultKind::DiskFull,
         "disk-full",
         Disk,
@@ -131,6 +141,12 @@ const TABLE: [(FaultKind, &str, FaultGroup, &str); 28] = [
         "fsync fails with EIO; later a restart on a working disk",
     ),
     (FaultKind::SlowDisk, "slow-disk", Disk, "writes are throttled"),
+    (
+        FaultKind::SlowSyncs,
+        "slow-syncs",
+        Disk,
+        "each sync of a majority or of all members takes 100 to 500 ms",
+    ),
     (FaultKind::HungDisk, "hung-disk", Disk, "syncs do not return"),
     (
         FaultKind::Eio,

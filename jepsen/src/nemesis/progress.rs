@@ -45,18 +45,21 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
 
     /// Returns a majority without faults of its processes, its disks, and the links among it and to clients.
     fn healthy_majority(&mut self) -> Option<Vec<usize>> {
+        let mut free = self.free();
         let mut bad_links: Vec<Link> = Vec::new();
         for fault in &self.active {
             match &fault.undo {
                 Undo::Partition(links) | Undo::Loss(links) | Undo::Delay(links) | Undo::HalfOpen(links) => {
                     bad_links.extend(links);
                 }
+                Undo::ClosedPorts(member) => bad_links.push((Side::Clients, Side::Member(*member))),
+                // The default timeouts must work with these disks.
+                Undo::SlowSyncs(members) => free.extend(members),
                 // The voters are not known exactly during a change.
                 undo if undo.is_membership() => return None,
                 _ => {}
             }
         }
-        let free = self.free();
         let subset = |bits: u32| {
             let positions = (0..free.len()).filter(|at| bits >> at & 1 == 1);
             Vec::from_iter(positions.map(|at| free[at]))

@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use tokio::runtime::Handle;
 
 use super::target_cluster::{Api, Exit, Refused, Side, TargetCluster};
-use crate::cluster::{IsolatedCluster, tls};
+use crate::cluster::{ClosedPorts, IsolatedCluster, tls};
 use crate::neighbour::{Attack, Neighbour};
 
 /// Timeout of an API call.
@@ -133,6 +133,10 @@ impl TargetCluster for LocalCluster {
     fn delay(&mut self, from: Side, to: Side, delay: Duration, jitter: Duration) -> Result<()> {
         let (from, to) = both_members(from, to)?;
         self.cluster.network().delay(from, to, delay, jitter)
+    }
+
+    fn close_ports(&mut self, member: usize, closed: Option<ClosedPorts>) -> Result<()> {
+        self.cluster.network().close_ports(member, closed)
     }
 
     fn half_open(&mut self, from: Side, to: Side, stuck: bool) -> Result<()> {

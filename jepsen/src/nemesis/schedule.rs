@@ -7,6 +7,7 @@ use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
 use super::FaultKind;
+use crate::cluster::ClosedPorts;
 use crate::neighbour::Attack;
 
 /// Shortest and longest gap between two faults.
@@ -83,6 +84,10 @@ pub enum Parameters {
         /// Write throughput.
         bytes_per_second: u64,
     },
+    /// Duration of each slow sync.
+    SlowSyncs(Duration),
+    /// Parameters of closed ports.
+    ClosedPorts(ClosedPorts),
     /// Parameters of a power cut.
     PowerCut(PowerCut),
     /// Behaviour of a bad neighbour.
@@ -259,7 +264,8 @@ fn draw(rng: &mut StdRng, kind: FaultKind, at: Duration) -> PlannedFault {
             6..9 => Target::One { pick },
             _ => Target::Minority { pick },
         },
-        FaultKind::Gc | FaultKind::Purge => Target::All,
+        FaultKind::SlowSyncs if rng.random() => Target::Majority { pick },
+        FaultKind::SlowSyncs | FaultKind::Gc | FaultKind::Purge => Target::All,
         _ => match rng.random_range(0..10) {
             0..5 => Target::Leader,
             _ => Target::One { pick },
@@ -317,6 +323,8 @@ fn parameters(rng: &mut StdRng, kind: FaultKind) -> Parameters {
             },
         },
         FaultKind::PowerCut => Parameters::PowerCut(cut(rng)),
+        FaultKind::SlowSyncs => Parameters::SlowSyncs(ms(rng.random_range(100..=500))),
+        FaultKind::ClosedPorts => Parameters::ClosedPorts(ClosedPorts::draw(rng)),
         FaultKind::BadNeighbour => Parameters::Neighbour(Attack::draw_read_only(rng)),
         FaultKind::SlowDisk => Parameters::Throttle {
             bytes_per_second: rng.random_range(50_000..1_000_000),

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 
+use crate::cluster::ClosedPorts;
 pub use crate::cluster::{Exit, Refused, Side};
 use crate::neighbour::Attack;
 
@@ -53,6 +54,8 @@ pub trait TargetCluster: Send {
     fn delay(&mut self, from: Side, to: Side, delay: Duration, jitter: Duration) -> Result<()>;
     /// Stops or resumes the data transfer on open connections.
     fn half_open(&mut self, from: Side, to: Side, stuck: bool) -> Result<()>;
+    /// Closes the ports of the member; `None` opens them.
+    fn close_ports(&mut self, member: usize, closed: Option<ClosedPorts>) -> Result<()>;
     /// Repairs all links.
     fn heal_network(&mut self) -> Result<()> {
         Ok(())

@@ -23,6 +23,10 @@ pub enum Undo {
     Delay(Vec<Link>),
     /// Resume the data transfer on open connections.
     HalfOpen(Vec<Link>),
+    /// Open the ports of the member.
+    ClosedPorts(usize),
+    /// End the delay of the syncs.
+    SlowSyncs(Vec<usize>),
     /// Free the space of the disk.
     DiskFull(usize),
     /// Repair the disk.

@@ -146,6 +146,7 @@ impl Session<'_> {
             label: format!("{}", self.checks),
             dialer: tls::dialer(),
             roaming: None,
+            slowdown: 1,
         };
         let load = Load::start(runtime, &plan, &self.recorder)?;
         let stop = Arc::new(AtomicBool::new(false));

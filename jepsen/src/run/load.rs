@@ -40,12 +40,15 @@ pub struct Plan<'a> {
     /// If set, each client calls one member after another, without retries and with this timeout. Otherwise
     /// the seed chooses the connection and the timeout of each client.
     pub roaming: Option<Duration>,
+    /// Factor of the drawn timeouts: 1, or more for a cluster that is always slow.
+    pub slowdown: u32,
 }
 
 /// Running clients.
 pub struct Load {
     stop: Arc<AtomicBool>,
     clients: Vec<JoinHandle<()>>,
+    stop_timeout: Duration,
 }
 
 /// Draws the connection style of a client.
@@ -79,7 +82,7 @@ impl Load {
         for (number, workload) in assigned.iter().enumerate() {
             let purpose = (number as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
             let mut rng = StdRng::seed_from_u64(plan.seed ^ purpose);
-            let timeout = timeout(&mut rng);
+            let timeout = timeout(&mut rng) * plan.slowdown;
             let mut endpoint = String::new();
             let connection = match plan.roaming.map_or_else(|| style(&mut rng), |_| Style::Pinned) {
                 Style::Pipelined => {
@@ -119,7 +122,11 @@ impl Load {
             let workload = plan.workloads[*workload].clone();
             clients.push(runtime.spawn(async move { workload.run(&mut client).await }));
         }
-        Ok(Load { stop, clients })
+        Ok(Load {
+            stop,
+            clients,
+            stop_timeout: STOP_TIMEOUT * plan.slowdown,
+        })
     }
 
     /// Stops all clients after their current operation.
@@ -133,7 +140,7 @@ impl Load {
             }
             Ok(())
         };
-        let ended = tokio::time::timeout(STOP_TIMEOUT, all).await;
+        let ended = tokio::time::timeout(self.stop_timeout, all).await;
         ended.context("a client does not stop")?
     }
 }

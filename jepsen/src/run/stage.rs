@@ -87,6 +87,7 @@ pub fn play(
         rate: context.options.rate,
         dialer: tls::dialer(),
         roaming: None,
+        slowdown: 1,
     };
     let load = Load::start(runtime, &plan, recorder)?;
     let watchers = Watchers::start(runtime, &plan, context.options.watchers.into(), recorder)?;

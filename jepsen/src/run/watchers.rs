@@ -35,8 +35,8 @@ impl Watchers {
         let _inside = runtime.enter();
         let connect = |endpoints: &[String], sync_interval| {
             let options = ClientOptions {
-                timeout: Duration::from_secs(3),
-                attempt_timeout: Duration::from_secs(1),
+                timeout: Duration::from_secs(3) * plan.slowdown,
+                attempt_timeout: Duration::from_secs(1) * plan.slowdown,
                 connect_timeout: Duration::from_millis(700),
                 backoff_max: Duration::from_millis(300),
                 sync_interval,

@@ -78,6 +78,7 @@ impl Ledger {
             label: number.to_string(),
             dialer: tls::dialer(),
             roaming: Some(self.timeout),
+            slowdown: 1,
         };
         Load {
             earlier: self.recorder.counts().ok.load(Ordering::Relaxed),

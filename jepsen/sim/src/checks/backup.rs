@@ -58,21 +58,21 @@ impl Chain {
 }
 
 /// Copies the state of the cluster until `stop` is set.
-pub async fn copy(members: &[String], seed: u64, stop: &AtomicBool) -> Vec<Chain> {
+pub async fn copy(members: &[String], seed: u64, slowdown: u32, stop: &AtomicBool) -> Vec<Chain> {
     let (mut rng, mut chains) = (StdRng::seed_from_u64(seed), Vec::new());
     let connect =
         |name: &String| Client::new(channel_to_machine(name)).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let clients = Vec::from_iter(members.iter().map(connect));
     while !stop.load(Ordering::Relaxed) {
-        sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
+        sleep(Duration::from_millis(rng.random_range(PAUSE_MS)) * slowdown).await;
         let client = clients[rng.random_range(0..clients.len())].clone();
         // Calls fail during faults.
         if let Some(chain) = chains
             .last_mut()
             .filter(|_| !rng.random_ratio(1, NEW_CHAIN_ONE_IN))
         {
-            let _ = timeout(TIMEOUT, copy_log(client, chain)).await;
-        } else if let Ok(Some(chain)) = timeout(TIMEOUT, copy_snapshot(client)).await {
+            let _ = timeout(TIMEOUT * slowdown, copy_log(client, chain)).await;
+        } else if let Ok(Some(chain)) = timeout(TIMEOUT * slowdown, copy_snapshot(client)).await {
             chains.push(chain);
         }
     }

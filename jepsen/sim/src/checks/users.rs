@@ -50,10 +50,13 @@ enum Revocation {
 }
 
 /// Adds the user root, and switches authentication on. Needs a cluster without faults.
-pub async fn enable(member: &str) -> Result<(), ClientError> {
+pub async fn enable(member: &str, slowdown: u32) -> Result<(), ClientError> {
+    let defaults = ClientOptions::default();
     let options = ClientOptions {
+        timeout: defaults.timeout * slowdown,
+        attempt_timeout: defaults.attempt_timeout * slowdown,
         dialer: dialer(),
-        ..ClientOptions::default()
+        ..defaults
     };
     let client = Client::connect([client_addr(member)], options)?;
     client.user_add(ROOT, None).await?;
@@ -141,7 +144,7 @@ impl Interceptor for Token<'_> {
 }
 
 /// Deletes the key, or reads it linearizably. The error has the reason of a refusal.
-async fn access(channel: Channel, token: &str, writes: bool) -> Result<(), Option<Reason>> {
+async fn access(channel: Channel, token: &str, writes: bool, limit: Duration) -> Result<(), Option<Reason>> {
     let mut kv = KvServiceClient::with_interceptor(channel, Token(token));
     let call = async {
         if writes {
@@ -155,14 +158,20 @@ async fn access(channel: Channel, token: &str, writes: bool) -> Result<(), Optio
         };
         kv.get(get).await.map(drop)
     };
-    let result = timeout(TIMEOUT, call).await.or(Err(None))?;
+    let result = timeout(limit, call).await.or(Err(None))?;
     result.map_err(|status| ApiError::from_status(&status).reason)
 }
 
 /// Grants and revokes permissions until the clients stop, and uses them at all members.
 ///
 /// Errors: a member has denied a granted permission, or has allowed a call after the revocation.
-pub async fn check(members: Vec<String>, seed: u64, signals: Arc<Signals>) -> Result<(), String> {
+pub async fn check(
+    members: Vec<String>,
+    seed: u64,
+    slowdown: u32,
+    signals: Arc<Signals>,
+) -> Result<(), String> {
+    let limit = TIMEOUT * slowdown;
     let mut rng = StdRng::seed_from_u64(seed);
     let channels = Vec::from_iter(members.iter().map(|name| channel_to_machine(name)));
     for round in (0..).take_while(|_| !signals.stop.load(Ordering::Relaxed)) {
@@ -171,13 +180,18 @@ pub async fn check(members: Vec<String>, seed: u64, signals: Arc<Signals>) -> Re
             client: AuthServiceClient::new(channels[rng.random_range(0..channels.len())].clone()),
             name: format!("user{round}"),
         };
-        let Ok(Ok(token)) = timeout(TIMEOUT, admin.grant()).await else {
+        let Ok(Ok(token)) = timeout(limit, admin.grant()).await else {
             continue;
         };
         let writes = rng.random();
         // All at once, because a member lags only for a moment.
-        let access_all =
-            || futures::future::join_all(channels.iter().map(|to| access(to.clone(), &token, writes)));
+        let access_all = || {
+            futures::future::join_all(
+                channels
+                    .iter()
+                    .map(|to| access(to.clone(), &token, writes, limit)),
+            )
+        };
         let violation = |member: usize, what: &str| {
             let (name, time) = (&members[member], turmoil::sim_elapsed().unwrap_or_default());
             Err(format!(
@@ -194,7 +208,7 @@ pub async fn check(members: Vec<String>, seed: u64, signals: Arc<Signals>) -> Re
         let revocation = *Revocation::value_variants()
             .choose(&mut rng)
             .expect("the list is not empty");
-        if !matches!(timeout(TIMEOUT, admin.revoke(revocation)).await, Ok(Ok(()))) {
+        if !matches!(timeout(limit, admin.revoke(revocation)).await, Ok(Ok(()))) {
             continue;
         }
         if let Some(member) = access_all().await.iter().position(Result::is_ok) {
@@ -202,7 +216,7 @@ pub async fn check(members: Vec<String>, seed: u64, signals: Arc<Signals>) -> Re
         }
         // Keeps the number of users and roles small.
         for cleanup in [Revocation::DeleteUser, Revocation::DeleteRole] {
-            let _ = timeout(TIMEOUT, admin.revoke(cleanup)).await;
+            let _ = timeout(limit, admin.revoke(cleanup)).await;
         }
         signals
             .revocations

@@ -2,8 +2,11 @@
 //!
 //! Work that waits for other work gets a real thread, but only one thread runs at any time: threads and
 //! simulation pass control to each other.
+//!
+//! A slow sync blocks the log writer between its write and its acknowledgement. Other work may hold a lock
+//! during a sync, so it is delayed afterwards: at its result, or at its next wait.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::ops::ControlFlow;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
@@ -25,6 +28,9 @@ use crate::plan::DiskSpeed;
 const NORMAL_MICROS: std::ops::Range<u64> = 50..2_000;
 const SLOW_MICROS: std::ops::Range<u64> = 20_000..400_000;
 
+/// An idle log writer with slow syncs looks for work so many times in the duration of a sync.
+const POLLS_PER_SYNC: u32 = 16;
+
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Years between 1970 and the start of the simulation, so that a clock can be behind.
 const START_YEARS: u32 = 50;
@@ -32,6 +38,8 @@ const START_YEARS: u32 = 50;
 /// Executor of a node between two restarts.
 pub struct Executor {
     shared: Arc<Mutex<Shared>>,
+    /// Duration of each sync.
+    sync: Duration,
 }
 
 struct Shared {
@@ -42,9 +50,10 @@ struct Shared {
 }
 
 impl Executor {
-    /// Creates an executor that draws its delays from `seed`.
-    pub fn new(seed: u64) -> Arc<Executor> {
+    /// Creates an executor that draws its delays from `seed`. The disk must call [`before_sync`].
+    pub fn new(seed: u64, sync: Duration) -> Arc<Executor> {
         Arc::new(Executor {
+            sync,
             shared: Arc::new(Mutex::new(Shared {
                 rng: StdRng::seed_from_u64(seed),
                 disk: DiskSpeed::Normal,
@@ -100,6 +109,37 @@ enum Reply {
 thread_local! {
     /// Channels of a thread that works for a node.
     static TURN: RefCell<Option<(Receiver<Turn>, Sender<Reply>)>> = const { RefCell::new(None) };
+    /// How long a sync blocks this thread, if it is a log writer.
+    static BLOCKING_SYNC: Cell<Option<Duration>> = const { Cell::new(None) };
+    /// Syncs of the current work whose time has not passed yet.
+    static DEFERRED_SYNCS: Cell<u32> = const { Cell::new(0) };
+}
+
+/// Lets the time of a sync pass, now or later.
+pub fn before_sync() {
+    match BLOCKING_SYNC.get() {
+        Some(duration) => block_thread(sleep(duration).boxed()),
+        None => DEFERRED_SYNCS.set(DEFERRED_SYNCS.get() + 1),
+    }
+}
+
+/// Returns a future that waits for the deferred syncs of the current work.
+fn deferred_syncs(sync: Duration) -> impl Future<Output = ()> {
+    let duration = sync * DEFERRED_SYNCS.take();
+    async move {
+        if !duration.is_zero() {
+            sleep(duration).await;
+        }
+    }
+}
+
+/// Passes control from this thread to the simulation until `until` is ready.
+fn block_thread(until: BoxFuture<'static, ()>) {
+    TURN.with_borrow(|turn| {
+        let (_, said) = turn.as_ref().expect("only threads of this executor wait");
+        let _ = said.send(Reply::WaitsFor(until));
+    });
+    wait_for_turn();
 }
 
 /// Panic payload that unwinds a thread of a crashed node.
@@ -152,12 +192,15 @@ impl Drop for ThreadHandle {
 }
 
 impl SimulatedExecutor for Executor {
-    fn spawn_blocking(&self, work: Work) {
-        let delay = self.delay();
-        tokio::spawn(async move {
+    fn spawn_blocking(&self, work: Work) -> BoxFuture<'static, ()> {
+        let (delay, sync) = (self.delay(), self.sync);
+        let task = tokio::spawn(async move {
             sleep(delay).await;
+            DEFERRED_SYNCS.set(0);
             work();
+            deferred_syncs(sync).await;
         });
+        task.map(drop).boxed()
     }
 
     fn spawn_detached(&self, work: Work) {
@@ -195,39 +238,52 @@ impl SimulatedExecutor for Executor {
         // The scheduler may delay a thread that is ready.
         let is_late = self.shared().rng.random_ratio(1, 2);
         let late = is_late.then(|| self.delay());
+        let syncs = deferred_syncs(self.sync);
         let until = async move {
+            syncs.await;
             until.await;
             if let Some(late) = late {
                 sleep(late).await;
             }
-        }
-        .boxed();
-        TURN.with_borrow(|turn| {
-            let (_, said) = turn.as_ref().expect("only threads of this executor wait");
-            let _ = said.send(Reply::WaitsFor(until));
-        });
-        wait_for_turn();
+        };
+        block_thread(until.boxed());
     }
 
     fn spawn_loop(&self, mut step: Box<dyn FnMut() -> ControlFlow<()> + Send>) {
         // Its own generator, so that the number of rounds does not change the delays of other work.
         let mut rng = StdRng::seed_from_u64(self.shared().rng.random());
-        let (first, shared) = (self.delay(), self.shared.clone());
-        tokio::spawn(async move {
-            sleep(first).await;
-            loop {
-                let disk = shared.lock().disk;
-                if disk != DiskSpeed::Hung && step().is_break() {
-                    return;
-                }
-                let micros = if disk == DiskSpeed::Normal {
-                    200..1500
-                } else {
-                    SLOW_MICROS
-                };
-                sleep(Duration::from_micros(rng.random_range(micros))).await;
+        let (sync, shared) = (self.sync, self.shared.clone());
+        // Runs one round. Returns the pause before the next one, if there is one.
+        let mut round = move || {
+            let disk = shared.lock().disk;
+            if disk != DiskSpeed::Hung && step().is_break() {
+                return None;
             }
-        });
+            let micros = if disk == DiskSpeed::Normal {
+                200..1500
+            } else {
+                SLOW_MICROS
+            };
+            Some(Duration::from_micros(rng.random_range(micros)))
+        };
+        if sync.is_zero() {
+            let first = self.delay();
+            tokio::spawn(async move {
+                sleep(first).await;
+                while let Some(pause) = round() {
+                    sleep(pause).await;
+                }
+            });
+            return;
+        }
+        self.spawn_detached(Box::new(move || {
+            // The pause counts as a part of the sync.
+            let poll_interval = sync / POLLS_PER_SYNC;
+            BLOCKING_SYNC.set(Some(sync - poll_interval));
+            while let Some(pause) = round() {
+                block_thread(sleep(pause.max(poll_interval)).boxed());
+            }
+        }));
     }
 
     fn yield_now(&self) {

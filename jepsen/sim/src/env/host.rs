@@ -18,7 +18,7 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::Notify;
 
 use super::net::{self, CLIENT_PORT, PEER_PORT, client_addr, peer_addr};
-use crate::env::executor::Executor;
+use crate::env::executor::{Executor, before_sync};
 use crate::plan::{CrashKind, DiskSpeed, PowerCutPoint, Schedule};
 
 /// Small, so that segments fill, gc runs and lagging members need snapshots within seconds.
@@ -57,12 +57,24 @@ pub struct Running {
     pub raft: RaftHandle,
 }
 
+/// Properties of a machine and its node that last for the whole run.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct HostOptions {
+    /// Kind of the run.
+    pub schedule: Schedule,
+    /// Whether the node runs with `--history off`.
+    pub is_history_off: bool,
+    /// Whether some starts have a fast clock.
+    pub has_fast_clocks: bool,
+    /// Duration of each sync.
+    pub sync: Duration,
+}
+
 /// A simulated machine.
 pub struct Host {
     /// Name of the machine and of its node.
     pub name: String,
-    schedule: Schedule,
-    is_history_off: bool,
+    options: HostOptions,
     state: Mutex<HostState>,
     stop: Notify,
 }
@@ -103,17 +115,10 @@ pub enum Bootstrap {
 
 impl Host {
     /// A machine with an empty disk.
-    pub fn new(
-        name: &str,
-        bootstrap: Bootstrap,
-        schedule: Schedule,
-        is_history_off: bool,
-        seed: u64,
-    ) -> Arc<Host> {
+    pub fn new(name: &str, bootstrap: Bootstrap, options: HostOptions, seed: u64) -> Arc<Host> {
         Arc::new(Host {
             name: name.to_owned(),
-            schedule,
-            is_history_off,
+            options,
             state: Mutex::new(HostState {
                 rng: StdRng::seed_from_u64(seed),
                 fs: CrashFs::new(),
@@ -170,14 +175,14 @@ impl Host {
             rng.random_range(SCAN_CHUNK_BITS)
         };
         config.history = HistoryConfig {
-            mode: if self.is_history_off {
+            mode: if self.options.is_history_off {
                 HistoryMode::Off
             } else {
                 HistoryMode::On
             },
             bytes_max: Some(1 << rng.random_range(16..23)),
             // Compactions by the number of revisions are five minutes apart, which is longer than a run.
-            retention: if self.schedule == Schedule::OrdinaryDay {
+            retention: if self.options.schedule == Schedule::OrdinaryDay {
                 Retention::Period(RETENTION)
             } else if rng.random_ratio(1, 3) {
                 Retention::Unlimited
@@ -185,7 +190,7 @@ impl Host {
                 Retention::Period(Duration::from_millis(rng.random_range(1..5000)))
             },
         };
-        config.watch_cache_bytes = if !self.is_history_off && rng.random_ratio(1, 6) {
+        config.watch_cache_bytes = if !self.options.is_history_off && rng.random_ratio(1, 6) {
             0
         } else {
             1 << rng.random_range(WATCH_CACHE_BITS)
@@ -201,7 +206,8 @@ impl Host {
             let mut state = self.state();
             state.ended = None;
             state.interruptions += 1;
-            let executor = Executor::new(state.rng.random());
+            let executor = Executor::new(state.rng.random(), self.options.sync);
+            state.fs.set_before_sync(before_sync);
             state.executor = Some(executor.clone());
             let parts = NodeParts {
                 engine: state.engine.clone(),
@@ -213,7 +219,7 @@ impl Host {
                 lock: false,
                 ..NodeParts::new(0)
             };
-            let fast = if self.schedule != Schedule::OrdinaryDay && state.rng.random_ratio(1, FAST_ONE_IN) {
+            let fast = if self.options.has_fast_clocks && state.rng.random_ratio(1, FAST_ONE_IN) {
                 state.rng.random_range(FAST_PER_MILLE)
             } else {
                 0

@@ -11,11 +11,13 @@ use hyper_util::rt::TokioIo;
 use nezha::internals::{Accept, Accepted, Io, SimulatedNetwork, Transport};
 use nezha_client::Dialer;
 use nezha_store::system::auth::ROOT;
-use nezha_transport::Dial;
+use nezha_transport::{ByteStream, Dial};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
-use tonic::transport::{Channel, Endpoint, Error, Uri};
-use turmoil::net::{TcpListener, TcpStream};
+use tonic::transport::{Channel, Endpoint, Uri};
+use turmoil::net::TcpListener;
+
+use super::firewall::Connection;
 
 /// Client port of every machine.
 pub const CLIENT_PORT: u16 = 7379;
@@ -41,7 +43,8 @@ pub fn misdirect(names: &[String]) {
 /// Returns a channel to the client port of a machine, which no wrong name can misdirect.
 pub fn channel_to_machine(name: &str) -> Channel {
     let addr = client_addr(&turmoil::lookup(name).to_string());
-    Turmoil.lazy(Endpoint::from_shared(format!("http://{addr}")).expect("the address is valid"))
+    let endpoint = Endpoint::from_shared(format!("http://{addr}")).expect("the address is valid");
+    endpoint.connect_with_connector_lazy(tower::service_fn(connect))
 }
 
 /// Network of a node or of clients.
@@ -57,7 +60,7 @@ pub fn net() -> Transport {
     Transport::simulated(dialer(), Arc::new(Turmoil))
 }
 
-async fn connect(uri: Uri) -> io::Result<TokioIo<TcpStream>> {
+async fn connect(uri: Uri) -> io::Result<TokioIo<Connection>> {
     let missing = |what| io::Error::new(io::ErrorKind::InvalidInput, format!("{uri} has no {what}"));
     let name = uri.host().ok_or_else(|| missing("host"))?;
     let host = WRONG_NAMES
@@ -66,16 +69,12 @@ async fn connect(uri: Uri) -> io::Result<TokioIo<TcpStream>> {
         .map_or(name, String::as_str)
         .to_owned();
     let port = uri.port_u16().ok_or_else(|| missing("port"))?;
-    Ok(TokioIo::new(TcpStream::connect((host, port)).await?))
+    Ok(TokioIo::new(Connection::open(turmoil::lookup(host), port).await?))
 }
 
 impl Dial for Turmoil {
-    fn lazy(&self, endpoint: Endpoint) -> Channel {
-        endpoint.connect_with_connector_lazy(tower::service_fn(connect))
-    }
-
-    fn connect(&self, endpoint: Endpoint) -> BoxFuture<'static, Result<Channel, Error>> {
-        async move { endpoint.connect_with_connector(tower::service_fn(connect)).await }.boxed()
+    fn connect(&self, uri: Uri) -> BoxFuture<'static, io::Result<Box<dyn ByteStream>>> {
+        async move { Ok(Box::new(connect(uri).await?.into_inner()) as Box<dyn ByteStream>) }.boxed()
     }
 }
 

@@ -16,7 +16,7 @@ use parking_lot::{Mutex, MutexGuard};
 use super::command::{run, run_with_input};
 use super::leftovers;
 use proxy::{LinkFaults, Proxies};
-use rules::{Filter, Filters, MEMBERS_MAX, Side};
+use rules::{ClosedPorts, Filter, Filters, MEMBERS_MAX, Side};
 
 static NETWORKS: AtomicU32 = AtomicU32::new(0);
 
@@ -239,6 +239,11 @@ impl Network {
     /// Undoes [`Network::cut`].
     pub fn heal(&self, from: impl Into<Side>, to: impl Into<Side>) -> Result<()> {
         self.change(&[(from.into(), to.into())], |filter| filter.cut = false)
+    }
+
+    /// Closes the ports of a member for clients and other members; `None` opens them.
+    pub fn close_ports(&self, member: usize, closed: Option<ClosedPorts>) -> Result<()> {
+        self.change(&self.links_to(member), |filter| filter.closed = closed)
     }
 
     /// Sets the packet loss from `from` to `to`, in percent; 0 ends it.

@@ -7,6 +7,9 @@
 
 use std::collections::BTreeMap;
 
+use rand::RngExt;
+use rand::rngs::StdRng;
+
 /// Address of the clients, in the hub.
 pub const CLIENTS: &str = "10.79.0.254";
 
@@ -15,6 +18,9 @@ pub const MEMBERS_MAX: usize = 100;
 
 /// Addresses of all links.
 pub const LINKS: &str = "10.79.128.0/17";
+
+/// First port of outgoing connections in a new namespace. Members listen on lower ports.
+const EPHEMERAL_PORT_MIN: u16 = 32768;
 
 /// One end of a link: a member, or all clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -31,6 +37,39 @@ impl From<usize> for Side {
     }
 }
 
+/// How a firewall closes the ports of a member. The outgoing connections of the member still work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClosedPorts {
+    /// Whether a caller receives a reset. Otherwise its packets are dropped.
+    pub refuses: bool,
+    /// Whether this also affects the established connections to the ports.
+    pub cuts_established: bool,
+}
+
+impl ClosedPorts {
+    /// Draws the rules of a firewall.
+    pub fn draw(rng: &mut StdRng) -> ClosedPorts {
+        ClosedPorts {
+            refuses: rng.random(),
+            cuts_established: rng.random_ratio(2, 3),
+        }
+    }
+
+    fn rule(self) -> String {
+        let packets = if self.cuts_established {
+            ""
+        } else {
+            " tcp flags syn"
+        };
+        let verdict = if self.refuses {
+            "reject with tcp reset"
+        } else {
+            "drop"
+        };
+        format!("tcp dport < {EPHEMERAL_PORT_MIN}{packets} {verdict}")
+    }
+}
+
 /// Packet filter of a directed link.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Filter {
@@ -38,6 +77,8 @@ pub struct Filter {
     pub cut: bool,
     /// Percentage of randomly dropped packets.
     pub loss_percent: u8,
+    /// Set if the ports of the receiver are closed.
+    pub closed: Option<ClosedPorts>,
 }
 
 /// Active filters by (from, to).
@@ -97,6 +138,13 @@ pub fn drops(member: usize, filters: &Filters) -> String {
         if filter.cut {
             text += &format!("add rule ip faults {chain} ip {field} {addresses} drop\n");
         }
+        // The caller needs the rule too, because a proxy would accept its connection.
+        if let Some(closed) = filter.closed {
+            text += &format!(
+                "add rule ip faults {chain} ip {field} {addresses} {}\n",
+                closed.rule()
+            );
+        }
         // Only one end drops random packets; for links of clients, the end of the member.
         if filter.loss_percent > 0 && (chain == "out" || from == Side::Clients) {
             text += &format!(
@@ -112,7 +160,7 @@ pub fn drops(member: usize, filters: &Filters) -> String {
 fn a_directed_cut_is_told_to_both_ends_and_to_nobody_else() {
     let cut = Filter {
         cut: true,
-        loss_percent: 0,
+        ..Filter::default()
     };
     let filters = Filters::from([((0.into(), 1.into()), cut), ((Side::Clients, 2.into()), cut)]);
     let rules = |member| {

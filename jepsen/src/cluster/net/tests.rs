@@ -1,7 +1,7 @@
 //! Goal: each fault of a link does what it says, in its own direction only, and ends when it is undone.
 //! Method: two or three namespaces, a listener of our own in one of them, and connections from others.
 
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
@@ -81,6 +81,32 @@ fn a_cut_link_is_silent_in_one_direction_until_healed() {
     assert_eq!(crossing_within(&mut d, &mut c, PATIENCE), None);
     network.heal_all().unwrap();
     c.read_exact(&mut [0]).unwrap();
+}
+
+#[test]
+fn closed_ports_accept_no_connection_while_outgoing_ones_work() {
+    let network = Network::new(2, &[PORT]).unwrap();
+    let (other, listener) = (listen(&network, 0), listen(&network, 1));
+    for (refuses, cuts_established) in [(true, false), (false, true)] {
+        let (mut caller, mut called) = connect(&network, &listener, 0, 1);
+        let closed = ClosedPorts {
+            refuses,
+            cuts_established,
+        };
+        network.close_ports(1, Some(closed)).unwrap();
+        let limit = if refuses { ARRIVAL_TIMEOUT } else { PATIENCE };
+        let call = || TcpStream::connect_timeout(&address(&network, 1), limit).unwrap_err();
+        for error in [network.inside(call), network.inside_member(0, call)] {
+            assert_eq!(error.unwrap().kind() == ErrorKind::ConnectionRefused, refuses);
+        }
+        assert_eq!(
+            crossing_within(&mut caller, &mut called, limit).is_none(),
+            cuts_established
+        );
+        let (mut a, mut b) = connect(&network, &other, 1, 0);
+        assert!(crossing(&mut a, &mut b).is_some() && crossing(&mut b, &mut a).is_some());
+        network.close_ports(1, None).unwrap();
+    }
 }
 
 #[test]

@@ -11,6 +11,7 @@ use anyhow::Result;
 use nezha_checker::history::Call;
 use parking_lot::Mutex;
 
+use crate::cluster::ClosedPorts;
 use crate::neighbour::Attack;
 use crate::nemesis::*;
 use crate::workload::Recorder;
@@ -114,6 +115,9 @@ impl TargetCluster for Fake {
     }
     fn delay(&mut self, from: Side, to: Side, delay: Duration, _: Duration) -> Result<()> {
         self.mark(delay > Duration::ZERO, format!("{from:?} to {to:?} late"))
+    }
+    fn close_ports(&mut self, member: usize, closed: Option<ClosedPorts>) -> Result<()> {
+        self.mark(closed.is_some(), format!("{member} closed"))
     }
     fn half_open(&mut self, from: Side, to: Side, stuck: bool) -> Result<()> {
         self.mark(stuck, format!("{from:?} to {to:?} half open"))

@@ -82,10 +82,18 @@ pub(super) struct Disk {
     pub(super) fault: Option<PendingFault>,
     pub(super) operations: u64,
     pub(super) syncs: u64,
+    pub(super) before_sync: Option<fn()>,
     /// While set, operations are not counted and do not fail.
     pub(super) faults_disabled: bool,
     /// Capacity in bytes; `None` is unlimited.
     pub(super) capacity: Option<u64>,
+}
+
+/// Calls the hook of a sync. The disk stays unlocked, because the hook may block.
+pub(super) fn before_sync(disk: &std::sync::Mutex<Disk>) {
+    if let Some(hook) = disk.lock().ok().and_then(|disk| disk.before_sync) {
+        hook();
+    }
 }
 
 /// Creation, replacement or removal of a name.

@@ -172,6 +172,11 @@ impl CrashFs {
         self.disk().syncs
     }
 
+    /// Calls `hook` before each sync of a file or directory. It may block, to simulate a slow disk.
+    pub fn set_before_sync(&self, hook: fn()) {
+        self.disk().before_sync = Some(hook);
+    }
+
     /// Number of unsynced blocks, lengths and names.
     pub fn unsynced(&self) -> u64 {
         let disk = self.disk();
@@ -366,6 +371,7 @@ impl Fs for CrashFs {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        disk::before_sync(&self.disk);
         let mut disk = self.disk();
         disk.operation(FsOperation::SyncDir)?;
         let changes = std::mem::take(&mut disk.name_changes);
@@ -405,9 +411,7 @@ impl CrashFile {
             outcome => run(inode, outcome),
         }
     }
-}
 
-impl CrashFile {
     /// Whether the disk is too full for the file to grow to `len` bytes.
     fn is_full_for(&self, len: u64) -> bool {
         let disk = self
@@ -463,6 +467,7 @@ impl File for CrashFile {
     }
 
     fn sync_data(&self) -> io::Result<()> {
+        disk::before_sync(&self.disk);
         self.with(FsOperation::Sync, |inode, outcome| {
             match outcome {
                 Ok(()) => inode.sync(),

@@ -1,16 +1,18 @@
 //! Injects each kind of fault: chooses the affected members, applies the fault, and decides how it will be
 //! undone.
 
+mod network;
+
 use std::time::{Duration, Instant};
 
+use super::FaultKind;
 use super::executor::{Executor, InjectError};
-use super::links::{around, partition, rotate, to_clients};
+use super::links::rotate;
 use super::schedule::{
     BurstFault, Maintenance, Parameters, PlannedFault, PowerCut, Stalled, Syscalls, Target,
 };
 use super::target_cluster::{Api, TargetCluster};
-use super::undo::{ActiveFault, Link, Undo};
-use super::{FaultKind, PartitionShape};
+use super::undo::{ActiveFault, Undo};
 
 /// Marks faults of the leader in the detail of a recorded fault.
 pub const OF_THE_LEADER: &str = "of the leader";
@@ -94,6 +96,8 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
             | FaultKind::HungDisk
             | FaultKind::Eio
             | FaultKind::KillAtCall => self.inject_disk_fault(planned)?,
+            FaultKind::ClosedPorts => self.close_ports(planned)?,
+            FaultKind::SlowSyncs => self.delay_syncs(planned)?,
             FaultKind::KillAtInstall => self.kill_follower_for_install(planned)?,
             FaultKind::BitRot => self.rot(planned)?,
             FaultKind::Grow | FaultKind::Shrink | FaultKind::Replace => self.change_members(planned)?,
@@ -256,100 +260,12 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
         Ok(last)
     }
 
-    fn partition_links(&mut self, planned: &PlannedFault) -> Result<Injected, InjectError> {
-        let targets = self.resolve(planned.target, self.members.clone());
-        let (links, detail) = match planned.parameters {
-            Parameters::Partition(shape) => {
-                let pick = self.draw();
-                let links = partition(shape, &self.members, &targets, pick);
-                let detail = match shape {
-                    PartitionShape::Halves => self.describe_halves(&links),
-                    PartitionShape::Isolated | PartitionShape::OutboundLost => {
-                        self.mention_leader(shape.to_string(), &targets)
-                    }
-                    PartitionShape::Bridge | PartitionShape::InboundLost => shape.to_string(),
-                };
-                (links, detail)
-            }
-            _ => (to_clients(&targets), "from clients".to_owned()),
-        };
-        if links.is_empty() {
-            return postponed("there is no link to cut");
-        }
-        let number = self.record(planned.kind, &targets, detail);
-        for link in &links {
-            let count = self.cuts.entry(*link).or_default();
-            *count += 1;
-            if *count == 1 {
-                self.cluster.cut(link.0, link.1, true)?;
-            }
-        }
-        Ok(Injected {
-            number,
-            undo: Undo::Partition(links),
-            holds: Vec::new(),
-        })
-    }
-
     /// Marks `detail` if the leader is among the targets.
     fn mention_leader(&mut self, detail: String, targets: &[usize]) -> String {
         match self.leader() {
             Some(leader) if targets.contains(&leader) => format!("{detail} {OF_THE_LEADER}"),
             _ => detail,
         }
-    }
-
-    fn describe_halves(&self, links: &[Link]) -> String {
-        let Some((super::Side::Member(first), _)) = links.first() else {
-            return "halves".to_owned();
-        };
-        let beyond = links.iter().filter_map(|(from, to)| match (from, to) {
-            (super::Side::Member(from), super::Side::Member(to)) if from == first => Some(self.name(*to)),
-            _ => None,
-        });
-        let beyond: Vec<String> = beyond.collect();
-        format!(
-            "halves: {} on the other side of {}",
-            beyond.join(","),
-            self.name(*first)
-        )
-    }
-
-    fn degrade_links(&mut self, planned: &PlannedFault) -> Result<Injected, InjectError> {
-        if self.active.iter().any(|fault| fault.kind == planned.kind) {
-            return postponed("another fault of this kind is active");
-        }
-        let targets = self.resolve(planned.target, self.members.clone());
-        let links = around(&self.members, &targets);
-        if links.is_empty() {
-            return postponed("there is no link to degrade");
-        }
-        let number = self.record(planned.kind, &targets, planned.parameters.to_string());
-        let undo = match planned.parameters {
-            Parameters::Loss { percent } => {
-                for (from, to) in &links {
-                    self.cluster.loss(*from, *to, percent)?;
-                }
-                Undo::Loss(links)
-            }
-            Parameters::Delay { delay, jitter } => {
-                for (from, to) in &links {
-                    self.cluster.delay(*from, *to, delay, jitter)?;
-                }
-                Undo::Delay(links)
-            }
-            _ => {
-                for (from, to) in &links {
-                    self.cluster.half_open(*from, *to, true)?;
-                }
-                Undo::HalfOpen(links)
-            }
-        };
-        Ok(Injected {
-            number,
-            undo,
-            holds: Vec::new(),
-        })
     }
 
     fn inject_disk_fault(&mut self, planned: &PlannedFault) -> Result<Injected, InjectError> {
@@ -382,6 +298,23 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
             number,
             undo,
             holds: vec![target],
+        })
+    }
+
+    fn delay_syncs(&mut self, planned: &PlannedFault) -> Result<Injected, InjectError> {
+        let Parameters::SlowSyncs(sync) = planned.parameters else {
+            return postponed("the parameters are missing");
+        };
+        let targets = self.free_targets(planned)?;
+        let number = self.record(planned.kind, &targets, planned.parameters.to_string());
+        let injection = format!("fsync,fdatasync:delay_enter={}ms", sync.as_millis());
+        for target in &targets {
+            self.cluster.inject_syscall_faults(*target, Some(&injection))?;
+        }
+        Ok(Injected {
+            number,
+            undo: Undo::SlowSyncs(targets.clone()),
+            holds: targets,
         })
     }
 
