@@ -1,27 +1,25 @@
-//! Chooses a successor, and transfers leadership to it. `leadership/rank.rs` ranks the members.
+//! Asks the voters for their state, and transfers leadership. `leadership/successor.rs` has the decision.
 
-use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use nezha_api::peer::IdentifyResponse;
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, ServerState};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::RaftHandle;
 use super::status::{MemberInfo, RaftStatus};
+use crate::leadership::rank::Handicap;
+use crate::leadership::successor::{NoTransfer, Trigger, Voter, choose_successor};
+use crate::timing::Timing;
 use crate::types::errors::AdminError;
-use crate::leadership::rank::{Handicap, rank};
 use crate::types::{NodeId, TypeConfig};
 
-/// Maximum time for another member to become leader after a transfer, and the interval of the checks.
-const TRANSFER_DEADLINE: Duration = Duration::from_secs(5);
-const TRANSFER_INTERVAL: Duration = Duration::from_millis(5);
-/// Time for the successor of a leader with corrupt files to receive the whole log.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
-/// A voter that lacks more committed entries is no better leader: writes would wait until it has caught up.
-const LAG_MAX: u64 = 1000;
-/// A leader with a slow or hanging disk needs a successor whose syncs are this many times faster.
-const SPEEDUP_MIN: u32 = 4;
+/// Interval of the checks for the new leader. The metrics of Raft do not change while its disk hangs.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl RaftHandle {
     /// Returns why this member should not lead.
@@ -29,146 +27,169 @@ impl RaftHandle {
         Handicap::of(&self.local.describe())
     }
 
-    /// Returns for how long the log has waited for the disk, if this is longer than an election timeout.
-    pub fn disk_hang(&self) -> Option<Duration> {
-        self.local.disk_latency().hanging
-    }
-
     /// Records whether this member would reject puts as the leader.
     pub fn set_lacks_space(&self, lacks_space: bool) {
         self.local.lacks_space.store(lacks_space, Ordering::Relaxed);
     }
 
-    /// Sets whether this member starts an election after its timeout. It accepts a transfer in either case.
-    pub fn set_may_campaign(&self, may_campaign: bool) {
-        self.raft.runtime_config().elect(may_campaign);
-    }
-
     /// Transfers leadership to `target`, or to the best other voter. Returns the new leader.
     pub async fn transfer_leader(&self, target: Option<NodeId>) -> Result<NodeId, AdminError> {
-        let (metrics, own) = (self.metrics(), self.handicap());
-        if target == Some(*self.raft.node_id()) && metrics.role == ServerState::Leader {
-            return Ok(*self.raft.node_id());
+        let (status, leader) = self.leader_state()?;
+        if target == Some(leader.id) {
+            return Ok(leader.id);
         }
-        let problem = |_: &MemberInfo, state: &IdentifyResponse| match Handicap::of(state) {
-            Handicap::None | Handicap::SlowDisk | Handicap::NoSpace => None,
-            handicap if handicap.is_better_than(own) => None,
-            Handicap::Unreachable => Some("is unreachable; start it, or choose another member".to_owned()),
-            handicap => Some(format!("{handicap}; choose another member")),
-        };
-        self.transfer_to_best(&metrics, target, problem).await
+        let others = self.survey(Trigger::Request, &leader, &status, target).await;
+        let successor = choose_successor(Trigger::Request, &leader, &others)
+            .map_err(|refusal| refused(explain(refusal, &status, target)))?;
+        self.transfer_to(successor.id).await
     }
 
-    /// Transfers leadership to the best other voter, if it is better than this member. Returns the new
-    /// leader. Errors: `Refused` if none is.
+    /// Transfers leadership if this member has a handicap, and the cluster gains by the transfer. Returns the
+    /// new leader. Errors: `Refused` if it would not gain.
     pub async fn transfer_to_better(&self) -> Result<NodeId, AdminError> {
-        let (metrics, own, disk) = (self.metrics(), self.handicap(), self.local.disk_latency());
-        let own_sync = match own {
-            Handicap::HangingDisk => disk.hanging,
-            Handicap::SlowDisk => disk.slow,
-            _ => Some(Duration::MAX),
-        };
-        let problem = |voter: &MemberInfo, state: &IdentifyResponse| {
-            let handicap = Handicap::of(state);
-            if !handicap.is_better_than(own) {
-                Some(handicap.to_string())
-            } else if Some(Duration::from_millis(state.sync_ms_max) * SPEEDUP_MIN) > own_sync {
-                Some("has no faster disk".to_owned())
-            } else {
-                // A leader in the minority serves nothing.
-                let lags = voter.matched.unwrap_or(0) + LAG_MAX < metrics.committed;
-                (lags && own != Handicap::Minority).then(|| "lags".to_owned())
-            }
-        };
-        self.transfer_to_best(&metrics, None, problem).await
+        let (status, leader) = self.leader_state()?;
+        let others = self.survey(Trigger::Handicap, &leader, &status, None).await;
+        let successor = choose_successor(Trigger::Handicap, &leader, &others)
+            .map_err(|refusal| refused(explain(refusal, &status, None)))?;
+        if self.handicap() < leader.handicap {
+            return Err(refused("this member has recovered".to_owned()));
+        }
+        let result = self.transfer_to(successor.id).await;
+        // Only a slow disk can follow leadership to the successor, because the load may be its cause.
+        if result.is_err() || leader.handicap == Handicap::SlowDisk {
+            let next_delay = |voter: &Voter| voter.backoff.next_delay(self.timing());
+            let delay = others
+                .iter()
+                .map(next_delay)
+                .fold(next_delay(&leader), Duration::max);
+            self.local.last_transfer.record(leader.handicap, delay);
+        }
+        result
     }
 
-    /// Transfers leadership to the best of the voters for which `problem` returns `None`.
-    async fn transfer_to_best(
-        &self,
-        metrics: &RaftStatus,
-        target: Option<NodeId>,
-        problem: impl Fn(&MemberInfo, &IdentifyResponse) -> Option<String>,
-    ) -> Result<NodeId, AdminError> {
-        if metrics.role != ServerState::Leader {
-            let leader = metrics.leader.clone();
+    /// Returns the state of this member. Errors: it is not the leader.
+    fn leader_state(&self) -> Result<(RaftStatus, Voter), AdminError> {
+        let (status, state) = (self.metrics(), self.local.describe());
+        if status.role != ServerState::Leader {
+            let leader = status.leader;
             return Err(AdminError::NotLeader { leader });
         }
-        let me = *self.raft.node_id();
-        let is_wanted = |m: &&MemberInfo| m.voter && m.id != me && target.is_none_or(|id| id == m.id);
-        let mut voters = Vec::from_iter(metrics.members.iter().filter(is_wanted));
-        // A voter that does not respond has the fewest entries, and so rarely delays the search.
-        voters.sort_by_key(|voter| Reverse(voter.matched));
-        let (mut problems, mut ranks) = (Vec::new(), Vec::new());
-        for voter in voters {
-            let state = self.network.describe(voter.id, &voter.node).await;
-            let mut problem = problem(voter, &state);
-            if problem.is_none()
-                && self
-                    .may_wait_at_corruption(voter.id, metrics.last_log_index)
-                    .await
-            {
-                let text =
-                    "lags, and the leader has corrupt files; wait for the repair, or choose another member";
-                problem = Some(text.to_owned());
-            }
-            match problem {
-                Some(problem) => problems.push(format!("{} {problem}", voter.node.name)),
-                None => ranks.push(rank(&state, voter.matched.unwrap_or(0))),
-            }
-            if matches!(ranks.last(), Some((Handicap::None, ..))) {
-                break;
-            }
-        }
-        let reason = match (ranks.into_iter().min(), target) {
-            (Some((.., to)), _) => return self.transfer_to(to).await,
-            _ if !problems.is_empty() => problems.join(". "),
-            (_, Some(id)) if metrics.is_read_replica(id) => {
-                format!("member {id} is a read replica; choose a voter")
-            }
-            (_, Some(id)) => format!("member {id} is not a voter; promote it first"),
-            (_, None) => "the cluster has no other voter".to_owned(),
+        let handicap = Handicap::of(&state);
+        let leader = Voter {
+            backoff: self.local.last_transfer.backoff(handicap),
+            ..Voter::new(state.node_id, &state, handicap, self.timing())
         };
-        Err(AdminError::Refused { reason, lag: None })
+        Ok((status, leader))
     }
 
+    /// Returns the state of the voter `target`, or of all other voters. Stops waiting once a successor is
+    /// found; a voter that has not responded by then counts as unreachable.
+    async fn survey(
+        &self,
+        trigger: Trigger,
+        leader: &Voter,
+        status: &RaftStatus,
+        target: Option<NodeId>,
+    ) -> Vec<Voter> {
+        let is_wanted = |m: &&MemberInfo| m.voter && m.id != leader.id && target.is_none_or(|id| id == m.id);
+        let (timing, reason) = (self.timing(), leader.handicap);
+        // The lag of a named target changes the decision only if it may need a corrupt entry.
+        let ignores_lag = target.is_some() && !leader.is_corrupt;
+        let index = if ignores_lag { 0 } else { status.last_log_index };
+        let (mut voters, mut responses) = (Vec::new(), FuturesUnordered::new());
+        for member in status.members.iter().filter(is_wanted) {
+            let position = voters.len();
+            voters.push(Voter::new(
+                member.id,
+                &IdentifyResponse::default(),
+                reason,
+                timing,
+            ));
+            responses.push(async move { (position, self.examine(member, reason, index).await) });
+        }
+        let mut deadline = Instant::now() + timing.attempt_timeout();
+        while let Ok(Some((position, voter))) = timeout_at(deadline, responses.next()).await {
+            voters[position] = voter;
+            let Ok(successor) = choose_successor(trigger, leader, &voters) else {
+                continue;
+            };
+            // A later response may name a better successor, or the backoff for a slow disk.
+            if successor.handicap == Handicap::None && successor.lag == 0 && reason != Handicap::SlowDisk {
+                break;
+            }
+            deadline = deadline.min(Instant::now() + timing.catch_up());
+        }
+        voters
+    }
+
+    /// Returns the state of a voter after it has had the time to sync the log up to `index`.
+    async fn examine(&self, member: &MemberInfo, reason: Handicap, index: u64) -> Voter {
+        let lag = |metrics: &RaftMetrics<TypeConfig>| {
+            let matched = metrics.replication.as_ref().and_then(|all| *all.get(&member.id)?);
+            index.saturating_sub(matched.map_or(0, |id| id.index))
+        };
+        let mut voter = self.ask(member, reason).await;
+        if member.matched >= Some(index) || voter.handicap == Handicap::Unreachable {
+            return voter;
+        }
+        if voter.handicap < Handicap::HangingDisk {
+            // The last entry waits for the running sync, and then for its own.
+            let syncs = voter.sync_cost.unwrap_or_default() * 2;
+            let limit = self.timing().catch_up() + syncs.min(self.timing().outage());
+            let wait = self.raft.wait(Some(limit));
+            if wait
+                .metrics(|metrics| lag(metrics) == 0, "a voter has caught up")
+                .await
+                .is_ok()
+            {
+                // The first response does not include the syncs of these entries.
+                return self.ask(member, reason).await;
+            }
+        }
+        voter.lag = lag(&self.raft.metrics().borrow_watched()).max(1);
+        voter
+    }
+
+    async fn ask(&self, member: &MemberInfo, reason: Handicap) -> Voter {
+        let sent = Instant::now();
+        let state = self.network.describe(member.id, &member.node).await;
+        Voter {
+            round_trip: sent.elapsed(),
+            ..Voter::new(member.id, &state, reason, self.timing())
+        }
+    }
+
+    /// Starts the transfer, and waits for the leader of a later term, which may be this member again.
     async fn transfer_to(&self, to: NodeId) -> Result<NodeId, AdminError> {
         let unknown = |reason| AdminError::Unknown { reason };
+        let term = self.leader_state()?.0.term;
         self.contact.expect_successor();
         let started = self.raft.trigger().transfer_leader(to).await;
         started.map_err(|error| unknown(error.to_string()))?;
-        // The metrics of Raft do not change while its disk hangs.
-        let successor = async {
+        let next_leader = async {
             loop {
-                match self.contact.current_leader() {
-                    Some(leader) if leader != *self.raft.node_id() => return leader,
-                    _ => tokio::time::sleep(TRANSFER_INTERVAL).await,
+                let status = self.metrics();
+                match status.leader {
+                    Some((leader, _)) if status.term > term => return leader,
+                    _ => sleep(POLL_INTERVAL).await,
                 }
             }
         };
-        match tokio::time::timeout(TRANSFER_DEADLINE, successor).await {
+        let limit = self.timing().attempt_timeout();
+        match timeout(limit, next_leader).await {
             Ok(leader) if leader == to => Ok(to),
-            Ok(other) => Err(AdminError::Refused {
-                reason: format!("member {to} did not become leader; the leader is member {other}"),
-                lag: None,
-            }),
-            Err(_) => Err(unknown(format!(
-                "no other member became leader within {TRANSFER_DEADLINE:?}"
-            ))),
-        }
-    }
-
-    /// Returns whether this leader has corrupt files, and member `id` does not reach `index` in time.
-    /// A transfer to a member that needs a corrupt entry would fail, and stop all writes.
-    async fn may_wait_at_corruption(&self, id: NodeId, index: u64) -> bool {
-        let has_matched = |member: &MemberInfo| member.id == id && member.matched >= Some(index);
-        let caught_up = async {
-            while !self.metrics().members.iter().any(has_matched) {
-                tokio::time::sleep(CATCH_UP_TIMEOUT / 20).await;
+            Ok(other) => {
+                tracing::warn!(
+                    to,
+                    leader = other,
+                    "leadership transfer ended with another leader"
+                );
+                Err(refused(format!(
+                    "member {to} did not become leader; the leader is member {other}"
+                )))
             }
-        };
-        let is_corrupt = !self.store.marks().corrupt_files().is_empty();
-        is_corrupt && tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await.is_err()
+            Err(_) => Err(unknown(format!("no member became leader within {limit:?}"))),
+        }
     }
 
     /// Transfers leadership before a stop, if this member has it. First waits for at most `limit` until the
@@ -183,12 +204,38 @@ impl RaftHandle {
         let wait = self.raft.wait(Some(limit));
         // After a timeout, the transfer is still better than an election.
         let _ = wait.metrics(is_settled, "the log is committed").await;
-        if self.metrics().role == ServerState::Leader
-            && let Err(error) = self.transfer_leader(None).await
-        {
-            tracing::warn!(%error, "leadership transfer failed; the other members will elect a leader");
-            return false;
+        // The calls in flight need the other half. A long election timeout must not delay the stop.
+        let limit = limit.max(Timing::default().attempt_timeout()) / 2;
+        let error = match timeout(limit, self.transfer_leader(None)).await {
+            Ok(Ok(_) | Err(AdminError::NotLeader { .. })) => return true,
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("no other member became leader within {limit:?}"),
+        };
+        tracing::warn!(%error, "leadership transfer failed; the other members will elect a leader");
+        false
+    }
+}
+
+fn refused(reason: String) -> AdminError {
+    AdminError::Refused { reason, lag: None }
+}
+
+/// Returns the message for a refused transfer to `target`.
+fn explain(refusal: NoTransfer, status: &RaftStatus, target: Option<NodeId>) -> String {
+    match (refusal, target) {
+        (NoTransfer::Backoff, _) => "the last transfer has failed or gained nothing".to_owned(),
+        (NoTransfer::NoFasterMajority, _) => "no majority is clearly faster than this member".to_owned(),
+        (NoTransfer::NoSuccessor(obstacles), _) if !obstacles.is_empty() => {
+            let sentences = obstacles.iter().filter_map(|(id, obstacle)| {
+                let member = status.members.iter().find(|member| member.id == *id)?;
+                Some(format!("{} {obstacle}", member.node.name))
+            });
+            Vec::from_iter(sentences).join(". ")
         }
-        true
+        (_, Some(id)) if status.is_read_replica(id) => {
+            format!("member {id} is a read replica; choose a voter")
+        }
+        (_, Some(id)) => format!("member {id} is not a voter; promote it first"),
+        (_, None) => "the cluster has no other voter".to_owned(),
     }
 }

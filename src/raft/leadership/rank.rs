@@ -12,7 +12,7 @@ use crate::types::NodeId;
 pub enum Handicap {
     /// No reason.
     None,
-    /// Its last syncs were slow for seconds.
+    /// Its writes keep waiting for slow syncs.
     SlowDisk,
     /// It has `--tie-breaker`.
     TieBreaker,
@@ -20,9 +20,15 @@ pub enum Handicap {
     NoSpace,
     /// It has corrupt files, and so cannot send snapshots.
     Corruption,
-    /// A sync has lasted longer than an election timeout. No member with this or a worse handicap receives
-    /// leadership.
+    /// A write of a file other than the log fails or hangs.
+    CannotWrite,
+    /// A sync has lasted longer than an election timeout plus the time for its bytes. No member with this or
+    /// a worse handicap receives leadership.
     HangingDisk,
+    /// It makes no progress with committed entries.
+    CannotApply,
+    /// A majority cannot call it, or it cannot call a majority.
+    BrokenLinks,
     /// It has other keys than the majority, and serves no calls.
     Minority,
     /// It has begun a planned stop.
@@ -40,7 +46,10 @@ impl Handicap {
             (!member.initialized, Self::Unreachable),
             (member.is_stopping, Self::Stopping),
             (member.is_minority, Self::Minority),
+            (member.lacks_links, Self::BrokenLinks),
+            (member.cannot_apply, Self::CannotApply),
             (member.is_disk_hanging, Self::HangingDisk),
+            (member.cannot_write, Self::CannotWrite),
             (member.is_corrupt, Self::Corruption),
             (lacks_space, Self::NoSpace),
             (member.is_tie_breaker, Self::TieBreaker),
@@ -50,10 +59,11 @@ impl Handicap {
         worst.map_or(Self::None, |(_, handicap)| handicap)
     }
 
-    /// Whether a transfer from a leader with the handicap `own` helps. A full disk and corrupt files are
-    /// equally bad.
+    /// Whether a transfer from a leader with the handicap `own` helps. A full disk is as bad as corrupt
+    /// or unwritable files.
     pub(crate) fn is_better_than(self, own: Self) -> bool {
-        self < own.min(Self::HangingDisk) && (self, own) != (Self::NoSpace, Self::Corruption)
+        let is_equally_bad = self == Self::NoSpace && matches!(own, Self::Corruption | Self::CannotWrite);
+        self < own.min(Self::HangingDisk) && !is_equally_bad
     }
 }
 
@@ -67,6 +77,9 @@ impl fmt::Display for Handicap {
             Self::NoSpace => "has no space for puts",
             Self::Corruption => "has corrupt files",
             Self::HangingDisk => "has a disk that hangs",
+            Self::CannotWrite => "cannot write one of its files",
+            Self::CannotApply => "cannot apply committed entries",
+            Self::BrokenLinks => "has broken links from or to a majority",
             Self::Minority => "has other keys than the majority",
             Self::Stopping => "is stopping",
             Self::Unreachable => "is unreachable",
@@ -91,7 +104,10 @@ mod tests {
             TieBreaker,
             NoSpace,
             Corruption,
+            CannotWrite,
             HangingDisk,
+            CannotApply,
+            BrokenLinks,
             Minority,
             Stopping,
         ];

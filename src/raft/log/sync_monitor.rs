@@ -1,25 +1,36 @@
 //! Measures how long the log waits for the disk, so that a leader with a bad disk can transfer leadership.
+//!
+//! The *cost* of a sync is its duration in relation to its bytes: see [`cost`].
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
-use nezha_vlog::Seq;
+use nezha_vlog::{Options, Seq};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A sync that takes at least this time is slow.
-const SLOW_SYNC: Duration = Duration::from_millis(25);
-/// A disk is slow after this many consecutive slow syncs, if they have taken two election timeouts together.
-const SLOW_SYNCS_MIN: u32 = 3;
+use crate::timing::Timing;
 
-/// The state of a disk.
+/// A sync with at least this cost is slow.
+const SLOW_SYNC: Duration = Duration::from_millis(25);
+/// This many bytes count as one more sync. A full group then counts as three syncs, which is too little to
+/// make one of two equal disks look clearly faster.
+const BYTES_PER_SYNC: f64 = (4 << 20) as f64;
+/// A disk that writes at least at this rate does not hang.
+const BYTES_PER_SECOND_MIN: f64 = (2 << 20) as f64;
+/// Number of election timeouts after which a [`Period`] expires.
+const PERIODS: u32 = 3;
+
+/// The state of a disk. A sync is *recent* while it runs, and for two to three election timeouts afterwards.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskLatency {
-    /// Duration of the running sync, if it exceeds the election timeout.
+    /// Duration of the running sync, if it exceeds the election timeout plus the time for its bytes.
     pub hanging: Option<Duration>,
-    /// Mean duration of the last syncs, if the disk is slow.
-    pub slow: Option<Duration>,
-    /// Longest duration of the running sync, and of those in the last one to two election timeouts in which
-    /// the log was written.
+    /// Whether writes have waited for slow syncs for two election timeouts, or for the running sync for one.
+    pub is_slow: bool,
+    /// Mean cost of the recent syncs, and at least that of the running one. `None` if the log is idle.
+    pub sync_cost: Option<Duration>,
+    /// Longest duration of the recent syncs.
     pub longest: Duration,
 }
 
@@ -29,33 +40,57 @@ pub struct SyncMonitor(Mutex<Syncs>);
 
 #[derive(Default)]
 struct Syncs {
-    election_timeout: Duration,
-    submitted: Seq,
+    timing: Timing,
     durable: Seq,
+    /// The submissions that are not durable, oldest first.
+    pending: VecDeque<Submission>,
     /// Start of the running sync.
     started: Option<Instant>,
-    /// Number and total duration of the slow syncs since the last fast one.
-    slow: (u32, Duration),
-    /// Start of the current window, and the longest syncs of this window and of the previous one.
-    window: Option<Instant>,
-    longest: [Duration; 2],
+    /// The recent syncs that have ended, oldest first.
+    periods: VecDeque<Period>,
+    /// Total duration of the slow syncs since the mean cost was last low.
+    slow_wait: Duration,
+    /// End of the last slow sync.
+    last_slow: Option<Instant>,
+}
+
+struct Submission {
+    seq: Seq,
+    bytes: u64,
+    at: Instant,
+}
+
+/// The syncs that have ended within one election timeout.
+struct Period {
+    start: Instant,
+    /// Sum of the durations, in seconds.
+    waited: f64,
+    /// Sum of the products of cost and duration, both in seconds.
+    weighted_cost: f64,
+    longest: Duration,
+}
+
+/// Returns the share of `took` that a sync without bytes would have needed.
+fn cost(took: Duration, bytes: u64) -> Duration {
+    took.div_f64(1.0 + bytes as f64 / BYTES_PER_SYNC)
 }
 
 impl SyncMonitor {
-    pub fn new(election_timeout: Duration) -> Self {
+    pub fn new(timing: Timing) -> Self {
         Self(Mutex::new(Syncs {
-            election_timeout,
+            timing,
             ..Syncs::default()
         }))
     }
 
-    /// Records a submission that needs a sync.
-    pub fn submitted(&self, seq: Seq) {
+    /// Records a submission of `bytes` that needs a sync.
+    pub fn submitted(&self, seq: Seq, bytes: u64) {
         let mut syncs = self.0.lock();
         // The writer may have been faster than this call.
         if seq > syncs.durable {
-            syncs.submitted = seq;
-            syncs.started.get_or_insert_with(Instant::now);
+            let at = Instant::now();
+            syncs.pending.push_back(Submission { seq, bytes, at });
+            syncs.started.get_or_insert(at);
         }
     }
 
@@ -63,32 +98,86 @@ impl SyncMonitor {
     pub fn synced(&self, seq: Seq) {
         let (syncs, now) = (&mut *self.0.lock(), Instant::now());
         syncs.durable = seq;
-        let next = (syncs.submitted > seq).then_some(now);
-        let took = std::mem::replace(&mut syncs.started, next).map(|started| now - started);
-        let Some(took) = took else { return };
-        let (count, total) = syncs.slow;
-        syncs.slow = if took < SLOW_SYNC {
-            Default::default()
-        } else {
-            (count.saturating_add(1), total + took)
-        };
-        if syncs
-            .window
-            .is_none_or(|start| now - start >= syncs.election_timeout)
-        {
-            (syncs.window, syncs.longest) = (Some(now), [Duration::ZERO, syncs.longest[0]]);
+        let count = syncs.pending.partition_point(|each| each.seq <= seq);
+        let bytes = syncs.pending.drain(..count).map(|each| each.bytes).sum();
+        let next = (!syncs.pending.is_empty()).then_some(now);
+        if let Some(started) = std::mem::replace(&mut syncs.started, next) {
+            syncs.record(now, now - started, bytes);
         }
-        syncs.longest[0] = syncs.longest[0].max(took);
     }
 
     pub fn latency(&self) -> DiskLatency {
-        let syncs = self.0.lock();
-        let (running, (count, total)) = (syncs.started.map(|started| started.elapsed()), syncs.slow);
+        let (syncs, now) = (&mut *self.0.lock(), Instant::now());
+        syncs.expire(now);
+        let election = syncs.timing.election;
+        let running = syncs.started.map(|started| now - started);
+        let bytes = syncs.started.map_or(0, |started| syncs.group_bytes(started));
+        let hang_limit = election + Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MIN);
+        // A disk stops being slow before its syncs expire. Otherwise, the other disks would look faster
+        // after a stall of all of them.
+        let is_still_slow = syncs.last_slow.is_some_and(|end| now - end <= election);
+        let ended = syncs.periods.iter().map(|period| period.longest);
         DiskLatency {
-            hanging: running.filter(|running| *running > syncs.election_timeout),
-            slow: (count >= SLOW_SYNCS_MIN && total >= 2 * syncs.election_timeout).then(|| total / count),
-            longest: syncs.longest.into_iter().chain(running).max().unwrap_or_default(),
+            hanging: running.filter(|running| *running > hang_limit),
+            is_slow: running > Some(election) || (is_still_slow && syncs.slow_wait >= 2 * election),
+            sync_cost: syncs.mean_cost().max(running.map(|running| cost(running, bytes))),
+            longest: ended.chain(running).max().unwrap_or_default(),
         }
+    }
+}
+
+impl Syncs {
+    fn record(&mut self, now: Instant, took: Duration, bytes: u64) {
+        self.expire(now);
+        let (cost, election) = (cost(took, bytes), self.timing.election);
+        if cost >= SLOW_SYNC {
+            // One stall, however long, makes no slow disk.
+            self.slow_wait += took.min(election);
+            self.last_slow = Some(now);
+        }
+        let waited = took.as_secs_f64();
+        let weighted_cost = waited * cost.as_secs_f64();
+        match self.periods.back_mut() {
+            Some(period) if now - period.start < election => {
+                period.waited += waited;
+                period.weighted_cost += weighted_cost;
+                period.longest = period.longest.max(took);
+            }
+            _ => self.periods.push_back(Period {
+                start: now,
+                waited,
+                weighted_cost,
+                longest: took,
+            }),
+        }
+    }
+
+    /// Removes the syncs that are no longer recent.
+    fn expire(&mut self, now: Instant) {
+        let lifetime = self.timing.election * PERIODS;
+        self.periods.retain(|period| now - period.start < lifetime);
+        if self.mean_cost().is_none_or(|mean| mean < SLOW_SYNC) {
+            self.slow_wait = Duration::ZERO;
+        }
+    }
+
+    /// Weights each sync with the time that writes have waited for it, so that quick syncs hide no slow one.
+    fn mean_cost(&self) -> Option<Duration> {
+        let waited: f64 = self.periods.iter().map(|period| period.waited).sum();
+        let weighted_cost: f64 = self.periods.iter().map(|period| period.weighted_cost).sum();
+        (waited > 0.0).then(|| Duration::from_secs_f64(weighted_cost / waited))
+    }
+
+    /// Estimates the size of the running group. Writes that queue up behind a hang must not excuse it.
+    fn group_bytes(&self, started: Instant) -> u64 {
+        // The writer takes the group a little after its first submission.
+        let taken = self
+            .pending
+            .iter()
+            .take_while(|each| each.at <= started + SLOW_SYNC);
+        let first = self.pending.front().map_or(0, |first| first.bytes);
+        let bytes_max = Options::default().group_bytes.max(first);
+        taken.map(|each| each.bytes).sum::<u64>().min(bytes_max)
     }
 }
 
@@ -98,29 +187,70 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn a_short_stall_is_neither_a_hang_nor_a_slow_disk() {
-        let (monitor, millis) = (SyncMonitor::new(Duration::from_secs(1)), Duration::from_millis);
-        let mut seqs = 1..;
-        let mut sync = async |took| {
-            let seq = seqs.next().unwrap();
-            monitor.submitted(seq);
-            sleep(millis(took)).await;
-            let hanging = monitor.latency().hanging;
+    const LARGE: u64 = 16 << 20;
+
+    fn millis(count: u64) -> Duration {
+        Duration::from_millis(count)
+    }
+
+    /// Runs small syncs with these durations, each after a `pause`. Returns the state after the last one.
+    async fn sync(monitor: &SyncMonitor, durations: &[u64], pause: u64) -> DiskLatency {
+        for took in durations {
+            sleep(millis(pause)).await;
+            let seq = monitor.0.lock().durable + 1;
+            monitor.submitted(seq, 0);
+            sleep(millis(*took)).await;
             monitor.synced(seq);
-            sleep(millis(100)).await;
-            (hanging, monitor.latency().slow)
-        };
-        for took in [900, 900, 1, 900, 900] {
-            assert_eq!(sync(took).await, (None, None));
         }
-        assert_eq!(sync(300).await, (None, Some(millis(700))));
-        assert_eq!(sync(1).await, (None, None));
-        assert_eq!(sync(3_000).await, (Some(millis(3_000)), None));
-        assert_eq!(monitor.latency().longest, millis(3_000));
-        for _ in 0..25 {
-            sync(1).await;
+        monitor.latency()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_disk_is_slow_if_writes_keep_waiting_for_it() {
+        let among_quick = |took, quick| [vec![took], vec![2; quick]].concat();
+        let cases = [
+            ("two short stalls", vec![900, 900], 0, false),
+            ("one long stall", vec![60_000], 0, false),
+            ("rare stalls", among_quick(900, 40).repeat(5), 100, false),
+            ("jitter", among_quick(40, 50).repeat(100), 0, false),
+            ("each sync", vec![400; 5], 0, true),
+            ("each sync of few writes", vec![400; 5], 1_500, true),
+            ("every second sync", among_quick(600, 1).repeat(4), 20, true),
+            ("every tenth sync", among_quick(600, 9).repeat(4), 20, true),
+        ];
+        for (name, durations, pause, is_slow) in cases {
+            let latency = sync(&SyncMonitor::default(), &durations, pause).await;
+            assert_eq!(latency.is_slow, is_slow, "{name}");
         }
-        assert_eq!(monitor.latency().longest, millis(1));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stalls_expire_without_writes() {
+        let monitor = SyncMonitor::default();
+        assert!(sync(&monitor, &[2_000, 2_000], 0).await.is_slow);
+        sleep(millis(1_500)).await;
+        assert!(!monitor.latency().is_slow);
+        assert_eq!(monitor.latency().sync_cost, Some(millis(2_000)));
+        sleep(millis(1_500)).await;
+        assert_eq!(monitor.latency(), DiskLatency::default());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_bytes_of_the_running_write_delay_a_hang() {
+        let monitor = SyncMonitor::default();
+        monitor.submitted(1, 100);
+        sleep(millis(100)).await;
+        monitor.submitted(2, LARGE);
+        monitor.submitted(3, LARGE);
+        sleep(millis(1_000)).await;
+        assert_eq!(monitor.latency().hanging, Some(millis(1_100)));
+
+        monitor.synced(1);
+        sleep(millis(5_000)).await;
+        let latency = monitor.latency();
+        assert_eq!((latency.hanging, latency.is_slow), (None, true));
+        assert_eq!(latency.sync_cost, Some(millis(1_000)));
+        sleep(millis(4_100)).await;
+        assert_eq!(monitor.latency().hanging, Some(millis(9_100)));
     }
 }

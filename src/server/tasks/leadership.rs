@@ -1,5 +1,5 @@
-//! Transfers leadership away from a member with a [`Handicap`], if another voter is better. Otherwise the
-//! member keeps leadership, which would only move from one bad disk to the next.
+//! Transfers leadership away from a member with a [`Handicap`], if the cluster gains by it.
+//! `raft/leadership/successor.rs` has the decision.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,7 +8,6 @@ use nezha_gc::plan::SpaceState;
 use nezha_raft::{AdminError, Handicap};
 use tokio::time::{Instant, sleep};
 
-use crate::config::Config;
 use crate::node_state::NodeState;
 use crate::space::WriteController;
 
@@ -16,26 +15,19 @@ use crate::space::WriteController;
 const INTERVAL: Duration = Duration::from_millis(250);
 /// The disk must be full for this time, because gc may free space soon.
 const DISK_FULL_DELAY: Duration = Duration::from_secs(1);
-/// Delay after a failed transfer, which has interrupted the writes.
-const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Checks whether this node should lead.
 pub struct Leadership {
     node: Arc<NodeState>,
     write_controller: Arc<WriteController>,
-    /// Time without a leader after which this member may start an election. A tie-breaker lets the others
-    /// try first.
-    campaign_delay: Duration,
 }
 
 impl Leadership {
     /// Creates the check for `node`; `write_controller` knows its disk space.
-    pub fn new(config: &Config, node: Arc<NodeState>, write_controller: Arc<WriteController>) -> Self {
-        let campaign_delay = config.election_timeout * u32::from(config.tie_breaker);
+    pub fn new(node: Arc<NodeState>, write_controller: Arc<WriteController>) -> Self {
         Self {
             node,
             write_controller,
-            campaign_delay,
         }
     }
 
@@ -47,7 +39,7 @@ impl Leadership {
             node_id,
             ..
         } = &*self.node;
-        let (mut full_since, mut had_leader) = (None, Instant::now());
+        let mut full_since = None;
         loop {
             let (space, leader) = (
                 self.write_controller.space(),
@@ -55,10 +47,6 @@ impl Leadership {
             );
             raft.set_lacks_space(space.disk.low || space.state() == SpaceState::Refuse);
             full_since = space.disk.low.then(|| full_since.unwrap_or_else(Instant::now));
-            if leader.is_some() {
-                had_leader = Instant::now();
-            }
-            raft.set_may_campaign(had_leader.elapsed() >= self.campaign_delay);
             let must_transfer = |handicap: &Handicap| match handicap {
                 Handicap::None | Handicap::Stopping => false,
                 // A write stall alone is no reason: the next leader would reach the same limit.
@@ -81,10 +69,6 @@ impl Leadership {
             Ok(to) => tracing::warn!(to, reason, "transferred leadership"),
             Err(error @ AdminError::Unknown { .. }) => {
                 tracing::warn!(%error, reason, "leadership transfer failed");
-                // With the worse handicaps, this member serves no writes anyway.
-                if handicap < Handicap::HangingDisk {
-                    sleep(RETRY_DELAY).await;
-                }
             }
             Err(error) => tracing::debug!(%error, reason, "no member can take over leadership"),
         }

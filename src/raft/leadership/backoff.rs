@@ -1,0 +1,96 @@
+//! Delays a transfer of leadership after one that has failed or gained nothing.
+//!
+//! A transfer has gained nothing if the next one is needed soon, at any member. Members therefore report
+//! their backoff for a slow disk to each other, and the next leader continues it.
+
+use std::time::Duration;
+
+use nezha_api::peer::IdentifyResponse;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::rank::Handicap;
+use crate::timing::Timing;
+
+/// The longest delay, as a multiple of the first one.
+const GROWTH_MAX: u32 = 32;
+
+/// The delay after the last transfer of a member. The default delays nothing.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Backoff {
+    pub(crate) delay: Duration,
+    /// Time since the transfer.
+    pub(crate) elapsed: Duration,
+}
+
+impl Backoff {
+    /// Returns the backoff of another member that applies to a transfer for `reason`.
+    pub(crate) fn of(member: &IdentifyResponse, reason: Handicap) -> Self {
+        if reason != Handicap::SlowDisk {
+            return Self::default();
+        }
+        Self {
+            delay: Duration::from_millis(member.transfer_delay_ms),
+            elapsed: Duration::from_millis(member.transfer_elapsed_ms),
+        }
+    }
+
+    pub(crate) fn is_running(self) -> bool {
+        self.elapsed < self.delay
+    }
+
+    /// Returns the delay after a transfer that starts now. It doubles, unless the last transfer has
+    /// sufficed for much longer than its delay.
+    pub(crate) fn next_delay(self, timing: Timing) -> Duration {
+        let first = timing.transfer_backoff();
+        if self.elapsed > self.delay * 3 {
+            return first;
+        }
+        (self.delay * 2).clamp(first, first * GROWTH_MAX)
+    }
+}
+
+/// The reason, the end and the delay of the last transfer of this member.
+#[derive(Default)]
+pub(crate) struct LastTransfer(Mutex<Option<(Handicap, Instant, Duration)>>);
+
+impl LastTransfer {
+    pub(crate) fn record(&self, reason: Handicap, delay: Duration) {
+        *self.0.lock() = Some((reason, Instant::now(), delay));
+    }
+
+    /// Returns the backoff for `reason`. A transfer for a slow disk must not delay one for a full disk.
+    pub(crate) fn backoff(&self, reason: Handicap) -> Backoff {
+        match *self.0.lock() {
+            Some((last, end, delay)) if last == reason => Backoff {
+                delay,
+                elapsed: end.elapsed(),
+            },
+            _ => Backoff::default(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_delay_doubles_until_a_transfer_suffices() {
+        let (last, timing) = (LastTransfer::default(), Timing::default());
+        let backoff = || last.backoff(Handicap::SlowDisk);
+        for seconds in [5, 10, 20, 40, 80, 160, 160] {
+            let delay = backoff().next_delay(timing);
+            assert_eq!(delay.as_secs(), seconds);
+            last.record(Handicap::SlowDisk, delay);
+            assert!(backoff().is_running());
+            assert!(!last.backoff(Handicap::NoSpace).is_running());
+            sleep(delay).await;
+            assert!(!backoff().is_running());
+        }
+        sleep(Duration::from_secs(321)).await;
+        assert_eq!(backoff().next_delay(timing).as_secs(), 5);
+    }
+}

@@ -1,0 +1,28 @@
+//! Handles the announcement of a transfer of leadership at a follower.
+
+use openraft::errors::Fatal;
+use openraft::raft::{FlushPoint, TransferLeaderRequest};
+use tokio::time::timeout;
+
+use crate::state_machine::Raft;
+use crate::timing::Timing;
+use crate::types::TypeConfig;
+
+/// Starts an election if this member is the successor. Returns `false` if it lacks entries of the leader, or
+/// follows a later one.
+pub(crate) async fn accept_transfer(
+    raft: &Raft,
+    timing: Timing,
+    request: TransferLeaderRequest<TypeConfig>,
+) -> Result<bool, Fatal<TypeConfig>> {
+    if request.to_node_id() == raft.node_id() {
+        // openraft waits for only one election timeout, which is too short for two slow syncs.
+        let needed = Some(FlushPoint::new(
+            *request.from_leader(),
+            request.last_log_id().copied(),
+        ));
+        let mut flushed = raft.watch_log_progress();
+        let _ = timeout(timing.attempt_timeout(), flushed.wait_until_ge(&needed)).await;
+    }
+    Ok(raft.handle_transfer_leader(request).await?.is_ok())
+}
