@@ -104,7 +104,11 @@ impl fmt::Display for Obstacle {
 ///
 /// A write waits for a majority, and for the sync of the leader, which applies only durable entries. Another
 /// leader therefore avoids a bad disk only if its own disk and those of a majority are faster.
-pub(crate) fn choose_successor(trigger: Trigger, leader: &Voter, others: &[Voter]) -> Result<Voter, NoTransfer> {
+pub(crate) fn choose_successor(
+    trigger: Trigger,
+    leader: &Voter,
+    others: &[Voter],
+) -> Result<Voter, NoTransfer> {
     if trigger == Trigger::Handicap {
         // With the worse handicaps, the leader serves no writes that a transfer could interrupt.
         let serves_writes = leader.handicap < Handicap::HangingDisk;
