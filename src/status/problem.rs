@@ -41,6 +41,10 @@ pub enum ProblemKind {
     DiskFull,
     /// The disk of a member does not complete a write.
     DiskHang,
+    /// A member cannot write one of its files.
+    FileError,
+    /// A member cannot apply committed entries.
+    ApplyStall,
     /// A member still replays its log.
     NotReady,
     /// An endpoint is not in the list of members.
@@ -104,7 +108,16 @@ impl ProblemKind {
             }
             Self::DiskHang => {
                 "Check the disk of the member, and the log of its kernel. If the disk does not recover, stop \
-                 the member and replace it (docs/operating/recovery.md)."
+                 the member, and replace it once the others are a healthy majority \
+                 (docs/operating/recovery.md)."
+            }
+            Self::FileError => {
+                "Check the disk of the member, its quota and inodes, and the permissions of its data \
+                 directory. The member repeats the write."
+            }
+            Self::ApplyStall => {
+                "Use the other members for now. Check the disk of this member, and its connection to the \
+                 leader."
             }
             Self::NotReady => "Wait until the member has caught up. It needs a leader for this.",
             Self::NotMember => "Check the address, and compare it with `kvctl member list`.",

@@ -335,9 +335,12 @@ impl MemberReport {
         } else if !status.disk_low.is_empty() {
             errors.push((DiskFull, status.disk_low.clone()));
         }
-        if !status.disk_hang.is_empty() {
-            errors.push((ProblemKind::DiskHang, status.disk_hang.clone()));
-        }
+        let faults = [
+            (DiskHang, status.disk_hang.clone()),
+            (FileError, status.file_error.clone()),
+            (ApplyStall, status.apply_stall.clone()),
+        ];
+        errors.extend(faults.into_iter().filter(|(_, text)| !text.is_empty()));
         if !status.ready {
             errors.push((NotReady, "not ready: still replaying the Raft log".into()));
         }

@@ -64,9 +64,13 @@ pub use snapshot::pins::{SnapshotPin, SnapshotPins};
 pub use snapshot::stager::StagedSnapshot;
 
 use apply::barrier::ApplyBarrier;
+use apply::thread::ApplyThread;
 use gc::obsolete_files::ObsoleteFiles;
 use read::super_version::{ReadRemote, RemoteRecords};
 use snapshot::stager::AbandonedStores;
+
+/// Size of all memtables with the default options, in bytes. A flush of the index may wait for all of them.
+const FLUSH_BYTES: u64 = 192 << 20;
 
 /// Settings of a store.
 #[derive(Debug, Clone)]
@@ -131,6 +135,7 @@ pub struct Store {
     /// Number of applies that wait for `commits`. Relocations yield to them.
     waiting_applies: AtomicUsize,
     apply_barrier: ApplyBarrier,
+    apply_thread: ApplyThread,
     obsolete_files: Mutex<ObsoleteFiles>,
     /// Lowest unused id of a value segment.
     next_value_segment: AtomicU64,
@@ -206,6 +211,7 @@ impl Store {
             commits: Mutex::default(),
             waiting_applies: AtomicUsize::new(0),
             apply_barrier: ApplyBarrier::default(),
+            apply_thread: ApplyThread::default(),
             obsolete_files: Mutex::default(),
             gc_output: AtomicU64::new(0),
             snapshot_pins: SnapshotPins::default(),
@@ -318,7 +324,15 @@ impl Store {
 
     /// Flushes the live index and returns the durable applied log id. Blocking.
     pub fn flush(&self) -> Result<Option<LogId>, StoreError> {
-        Ok(self.index().flush()?)
+        self.flush_index(self.index().as_ref())
+    }
+
+    /// Like [`Store::flush`], for an index that a snapshot may have replaced.
+    pub fn flush_index(&self, index: &dyn Index) -> Result<Option<LogId>, StoreError> {
+        let flush = || index.flush().map_err(StoreError::from);
+        let is_fault = |error: &StoreError| !error.is_no_space();
+        let monitor = self.data.write_monitor();
+        monitor.observe("flush", Path::new("index"), FLUSH_BYTES, flush, is_fault)
     }
 
     /// Returns the length of all log, value and index files in bytes. Blocking: one call of the file system

@@ -248,8 +248,17 @@ impl Client {
                             return Ok((endpoint, response.into_inner()));
                         }
                         Some(Err(status)) => {
-                            if connection.expire_login(&status, sent_at) && token_retries.next().is_some() {
-                                tried.pop();
+                            if connection.expire_login(&status, sent_at)
+                                && let Some(retry) = token_retries.next()
+                            {
+                                if retry == 0 {
+                                    tried.pop();
+                                } else {
+                                    // A member that lags signs each new token with a replaced key.
+                                    let (address, cause) = (endpoint.address(), status.message().to_owned());
+                                    record_failure(&mut failures, address, FailureKind::NotServing, cause);
+                                    pool.failed(&endpoint);
+                                }
                                 continue;
                             }
                             let error = classify(kind, &endpoint, &status, timeout);

@@ -86,6 +86,12 @@ pub fn in_minority(node: &str) -> CallError {
     transient(Reason::NotReady, node, text, LIFECYCLE_RETRY_DELAY)
 }
 
+/// The member cannot apply committed entries, for the reason `fault`; nothing was read or proposed.
+pub fn unhealthy(node: &str, fault: &str) -> CallError {
+    let text = format!("{node} is unhealthy: {fault}; use another member");
+    transient(Reason::NotReady, node, text, LIFECYCLE_RETRY_DELAY)
+}
+
 /// The member is shutting down; nothing was proposed.
 pub fn stopping(node: &str) -> CallError {
     let text = format!("{node} is shutting down; retry at another member");

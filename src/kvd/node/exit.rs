@@ -25,8 +25,8 @@ pub const NO_SPACE: i32 = 10;
 pub const LOG_FAILED: i32 = nezha_raft::EXIT_LOG_FAILED;
 /// Corrupt data, an unknown format, or an unsupported feature level.
 pub const DATA_REFUSED: i32 = nezha_raft::EXIT_DATA_REFUSED;
-/// The data directory belongs to another node or cluster, was wiped, or is an older copy; or this member was
-/// removed.
+/// The data directory belongs to another node or cluster, was wiped, is gone, or is an older copy; or this
+/// member was removed.
 pub const WRONG_DIRECTORY: i32 = nezha_raft::EXIT_REFUSED;
 /// Another process uses the data directory.
 pub const LOCKED: i32 = 14;
@@ -81,6 +81,12 @@ pub enum NodeError {
          snapshot of etcd, or with member/snap/db of its last leader; see docs/migration.md"
     )]
     EtcdData(String),
+    /// A part of the data directory has disappeared while the node was running.
+    #[error(
+        "the data directory is gone: {0} was deleted, renamed, replaced or unmounted. Next: move or mount \
+         the original back, and start the node again; if it is lost, see docs/operating/recovery.md"
+    )]
+    DirectoryLost(String),
     /// A certificate file is missing or invalid.
     #[error(transparent)]
     Tls(#[from] nezha_transport::TlsError),
@@ -165,6 +171,7 @@ impl NodeError {
             Self::InsecurePeerPort(_) | Self::Tls(_) | Self::Kubernetes(_) => USAGE,
             Self::Restore(error) => restore_exit(error),
             Self::Bootstrap(_) | Self::RemovedCorrupt(_) | Self::EtcdData(_) => WRONG_DIRECTORY,
+            Self::DirectoryLost(_) => WRONG_DIRECTORY,
             Self::Store(error) if error.is_no_space() => NO_SPACE,
             // An I/O error does not mean that the data is corrupt.
             Self::Store(

@@ -1,10 +1,12 @@
 //! Creates, starts and stops the parts of a node.
 
 pub mod exit;
+mod lost_directory;
 mod opening;
 mod parts;
 mod ports;
 mod replacement;
+mod runtime;
 mod serve;
 mod systemd;
 mod tls;
@@ -25,7 +27,7 @@ use nezha_server::logging::{self, audit::AuditLog};
 use nezha_server::membership::bootstrap;
 use nezha_server::membership::bootstrap::BootstrapError;
 use nezha_server::membership::bootstrap::announce::Announcer;
-use nezha_server::membership::bootstrap::{NewNode, auto_join, etcd_calls};
+use nezha_server::membership::bootstrap::{NewNode, PeerCaller, auto_join, etcd_calls};
 use nezha_server::membership::cluster_size::ClusterSize;
 use nezha_server::metrics::{PEER_RECEIVED_BYTES, PEER_SENT_BYTES};
 use nezha_server::platform::Platform;
@@ -47,89 +49,16 @@ use opening::{
     restore_backup,
 };
 use ports::{Port, check_peer_port, listen, open_port};
-use signals::StopRequests;
 
 /// Maximum time to flush and close the files when the node stops. Then the process ends anyway: no
 /// acknowledged write depends on it.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum time that a surplus member waits for its removal after a signal to stop.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(20);
-/// Interval of HTTP/2 pings between members. Forwarded calls of clients wait until a lost leader is noticed.
-const PEER_PING_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Blocking threads for work other than scans and hashes: large applies, log reads, point reads, and so on.
-const BLOCKING_THREADS_SPARE: usize = 512;
-/// Time after which an idle blocking thread ends. The allocator keeps megabytes for each thread. Idle threads
-/// receive work in turn, so with tokio's 10 s, a few calls per second would keep all threads of a past burst.
-const THREAD_KEEP_ALIVE: Duration = Duration::from_millis(20);
 /// Memory for the callers of a metrics port, and for those of the peer port that are not members, in bytes.
 /// It is separate, so that clients cannot exclude probes and new members.
 const OTHER_PORT_BYTES: u64 = 16 << 20;
-
-/// Runs a node until SIGTERM, SIGINT or SIGQUIT; a second signal ends the process immediately. Blocking.
-///
-/// The caller must then end the process without running destructors, because background work may still be
-/// running.
-///
-/// Errors: see [`NodeError`].
-pub fn run(config: Config, parts: NodeParts) -> Result<(), NodeError> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .thread_name("kvd")
-        // Each scan or hash may occupy a thread, and must not delay apply and reads.
-        .max_blocking_threads(nezha_server::SCAN_THREADS_MAX + BLOCKING_THREADS_SPARE)
-        .thread_keep_alive(THREAD_KEEP_ALIVE)
-        .build()
-        .map_err(|source| NodeError::System {
-            what: "starting threads failed".to_owned(),
-            source,
-        })?;
-    // In the library, because the binary would otherwise compile the whole node again.
-    let result = signals::handle_during(&runtime, |stop| runtime.block_on(serve(config, parts, stop)));
-    std::mem::forget(runtime);
-    result.map_err(|source| NodeError::System {
-        what: "listening for signals failed".to_owned(),
-        source,
-    })?
-}
-
-async fn serve(config: Config, parts: NodeParts, mut stop: StopRequests) -> Result<(), NodeError> {
-    tokio::select! {
-        started = Node::start(config, parts) => {
-            let mut node = started?;
-            let reporter = tokio::spawn(systemd::report_state(node.state.clone()));
-            let ended = tokio::select! {
-                error = node.ended() => Some(error),
-                Some(signal) = stop.recv() => {
-                    tracing::info!(signal, "stopping; a second signal ends the process immediately");
-                    None
-                }
-            };
-            tokio::spawn(async move {
-                stop.recv().await;
-                tracing::warn!("second signal, ending immediately");
-                nezha_store::exit_process(exit::OTHER);
-            });
-            reporter.abort();
-            let ended = match ended {
-                None => {
-                    systemd::report_stopping();
-                    node.wait_removed_if_surplus().await
-                }
-                failed => failed,
-            };
-            // The client that removed this member may still be waiting for the response.
-            if ended.as_ref().is_none_or(NodeError::is_removed) {
-                node.stop().await?;
-            }
-            ended.map_or(Ok(()), Err)
-        }
-        Some(signal) = stop.recv() => {
-            tracing::info!(signal, "stopped during startup");
-            Ok(())
-        }
-    }
-}
 
 /// A running node.
 pub struct Node {
@@ -160,7 +89,7 @@ impl Node {
         let client_tls = tls::acceptor(&config.client_tls, &config.advertise_client)?;
         let peer_tls = tls::acceptor(&config.peer_tls, &config.advertise_peer)?;
         let dialer = tls::peer_dialer(&config, peer_tls.clone())?.unwrap_or(net.dialer);
-        net.dialer = dialer.with_ping_interval(PEER_PING_INTERVAL).with_observers(
+        net.dialer = dialer.for_peers(config.timing().peer_waits()).with_observers(
             |bytes| PEER_RECEIVED_BYTES.inc_by(bytes),
             |bytes| PEER_SENT_BYTES.inc_by(bytes),
         );
@@ -174,12 +103,13 @@ impl Node {
             let addrs = tokio::net::lookup_host(at.addr.clone()).await;
             check_peer_port(&config, addrs.into_iter().flatten())?;
         }
+        let caller = PeerCaller::new(&net.dialer, &config);
         let OpenedDir {
             data,
             identity: found,
             removed,
             disk_reserve_bytes,
-        } = open_data_dir(&mut config, &parts, &net.dialer).await?;
+        } = open_data_dir(&mut config, &parts, &caller).await?;
         let audit_log = config.auth.audit_log.as_ref().map(|file| {
             AuditLog::start(file).map_err(|source| NodeError::System {
                 what: format!("opening {} failed (--audit-log)", file.display()),
@@ -206,7 +136,7 @@ impl Node {
             (None, Some(_)) => DirContents::RemovedMember,
             (None, None) => DirContents::Empty,
         };
-        let peer_port = PeerPort::new(&config, incarnation, contents);
+        let peer_port = PeerPort::new(&config, caller.clone(), incarnation, contents);
         let certificates = Certificates::new(client_tls.clone(), peer_tls.clone());
         let open_files = nezha_server::raise_open_files_limit();
         let (mut client_limits, peer_limits) =
@@ -268,7 +198,7 @@ impl Node {
             None => {
                 systemd::report_waiting();
                 phase.set(Phase::Forming);
-                let (dialer, removed) = (&net.dialer, removed.as_ref());
+                let removed = removed.as_ref();
                 let node = NewNode {
                     incarnation,
                     phase: phase.clone(),
@@ -276,9 +206,9 @@ impl Node {
                     etcd_caller: peer_port.etcd_caller(),
                 };
                 let establish = if config.auto_membership {
-                    auto_join::establish(dialer, &config, size.as_deref(), &data, removed, &node).boxed()
+                    auto_join::establish(&caller, &config, size.as_deref(), &data, removed, &node).boxed()
                 } else {
-                    bootstrap::establish(dialer, &config, &data, &node).boxed()
+                    bootstrap::establish(&caller, &config, &data, &node).boxed()
                 };
                 let new = node.unless_etcd_calls(&config, establish).await?;
                 if config.etcd.is_enabled {
@@ -286,7 +216,7 @@ impl Node {
                     let recorded = data.record_etcd_formation(is_alone.then(|| executor.clock_ms()));
                     recorded.map_err(BootstrapError::from)?;
                 }
-                restore_backup(&config, &parts, dialer, &data, &new.identity, &phase).await?;
+                restore_backup(&config, &parts, &caller, &data, &new.identity, &phase).await?;
                 (new.identity, Some(new.others))
             }
         };
@@ -304,14 +234,14 @@ impl Node {
             phase.set(Phase::Joining);
             let others = match others {
                 Some(others) => others,
-                None => bootstrap::others(&net.dialer, &config).await?,
+                None => bootstrap::others(&caller, &config).await?,
             };
             let needed = bootstrap::records_needed(others.len());
             (others, needed)
         } else {
             (bootstrap::known_others(&config, &peer_identity.peers), 0)
         };
-        let announcer = Announcer::new(net.dialer.clone(), peer_identity, &config);
+        let mut announcer = Announcer::new(caller.clone(), peer_identity, &config);
         phase.set(Phase::Announcing);
         announcer.announce(&others, needed).await?;
         let settings = raft_settings(&config, MESSAGE_BYTES_MAX);
@@ -325,7 +255,7 @@ impl Node {
             net.dialer.clone(),
         )
         .await?;
-        create_cluster(&net.dialer, &config, &identity, &raft).await?;
+        create_cluster(&caller, &config, &identity, &raft).await?;
         let write_controller = Arc::new(WriteController::new(
             disk_reserve_bytes,
             store.disk_budget().clone(),

@@ -2,8 +2,8 @@
 
 use std::fmt::Display;
 
-use super::{exit, replacement, signals, systemd};
-use crate::node::{self, NodeParts};
+use super::{exit, replacement, runtime, signals, systemd};
+use crate::node::NodeParts;
 use nezha_api::errors::{set_translation, translate};
 use nezha_server::ETCD_VERSION;
 use nezha_server::config::{Config, EtcdCommand, LogFormat, Options, with_etcd_flags};
@@ -56,7 +56,7 @@ fn run_configured(program: &str, config: Config, parts: impl FnOnce(&Config) -> 
     let json = config.log_format == LogFormat::Json;
     let auto_membership = config.auto_membership;
     let parts = parts(&config);
-    let Err(error) = node::run(config, parts) else {
+    let Err(error) = runtime::run(config, parts) else {
         return 0;
     };
     systemd::set_status(&translate(error.to_string()).replace('\n', " "));

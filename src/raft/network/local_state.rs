@@ -7,16 +7,24 @@ use nezha_api::peer::IdentifyResponse;
 use nezha_store::Store;
 
 use super::identity::PeerIdentity;
+use super::links::Links;
+use crate::leadership::backoff::LastTransfer;
+use crate::leadership::rank::Handicap;
 use crate::log::sync_monitor::{DiskLatency, SyncMonitor};
+use crate::state_machine::health::stall::ApplyStall;
+use crate::state_machine::health::{Health, HealthMonitor};
 
 /// The sources of the state.
 pub(crate) struct LocalState {
     pub(crate) identity: Arc<PeerIdentity>,
     pub(crate) store: Arc<Store>,
     pub(crate) syncs: Arc<SyncMonitor>,
+    pub(crate) last_transfer: LastTransfer,
+    pub(crate) links: Links,
     pub(crate) is_tie_breaker: bool,
     /// Whether this member would reject puts as the leader.
     pub(crate) lacks_space: AtomicBool,
+    pub(crate) health_monitor: HealthMonitor,
 }
 
 impl LocalState {
@@ -28,10 +36,17 @@ impl LocalState {
         self.syncs.latency()
     }
 
+    /// Returns the verdict of this member on its own health.
+    pub(crate) fn health(&self) -> Health {
+        let log_hang = self.disk_latency().hanging;
+        self.health_monitor.verdict(&self.store, log_hang)
+    }
+
     /// Returns the fields of a response to `Identify` that do not depend on the caller.
     pub(crate) fn describe(&self) -> IdentifyResponse {
-        let (marks, disk) = (self.store.marks(), self.disk_latency());
+        let (marks, disk, health) = (self.store.marks(), self.disk_latency(), self.health());
         let (disk_bytes, available_bytes) = *self.store.measured_disk.lock();
+        let backoff = self.last_transfer.backoff(Handicap::SlowDisk);
         IdentifyResponse {
             node_id: self.identity.node_id,
             initialized: true,
@@ -44,9 +59,19 @@ impl LocalState {
             is_stopping: self.identity.is_stopping.load(Ordering::Relaxed),
             is_tie_breaker: self.is_tie_breaker,
             lacks_space: self.lacks_space.load(Ordering::Relaxed),
-            is_disk_slow: disk.slow.is_some(),
-            is_disk_hanging: disk.hanging.is_some(),
+            is_disk_slow: disk.is_slow,
+            is_disk_hanging: health.disk_hang.is_some(),
+            cannot_write: health.file_error.is_some(),
+            // A transfer helps against a hanging log only if other disks are faster.
+            cannot_apply: health
+                .apply_stall
+                .is_some_and(|stall| stall != ApplyStall::HangingLog),
             sync_ms_max: disk.longest.as_millis() as u64,
+            sync_cost_us: Some(disk.sync_cost.map_or(0, |cost| cost.as_micros().max(1) as u64)),
+            transfer_delay_ms: backoff.delay.as_millis() as u64,
+            transfer_elapsed_ms: backoff.elapsed.as_millis() as u64,
+            unreachable_ids: self.links.unreachable_ids(),
+            lacks_links: self.links.are_too_few_to_lead(),
             ..IdentifyResponse::default()
         }
     }

@@ -32,8 +32,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let meta = snapshot_meta(&state)?;
         let snapshot = SnapshotData::Metadata;
         planted!("purge-past-flushed" => return Ok(Snapshot { meta, snapshot }));
-        let flushing = index.clone();
-        let flush = move || Ok(flushing.flush()?);
+        let (store, flushing) = (self.store.clone(), index.clone());
+        let flush = move || store.flush_index(flushing.as_ref());
         retry_until_space(&self.store, "flush index", flush).await?;
         let (applied, flushed) = (state.applied, index.flushed());
         assert!(

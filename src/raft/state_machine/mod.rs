@@ -1,5 +1,6 @@
 //! `RaftStateMachine`: applies keys and value locations to the index. It does not access value files.
 
+pub mod health;
 pub mod recent_writes;
 
 use std::io;

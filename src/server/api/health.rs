@@ -16,7 +16,7 @@ use super::maintenance::{Affects, HealthCheck, MaintenanceHandler};
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Implements `Health`. The services that the cluster provides are healthy while this member serves
-/// linearizable reads and has no known corruption.
+/// linearizable reads and has no [fault](nezha_raft::Health).
 #[derive(Clone)]
 pub struct HealthHandler(MaintenanceHandler);
 

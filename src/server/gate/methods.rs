@@ -430,7 +430,7 @@ pub enum Access {
     /// On the member that has received it, unless this member is stopping. A read of keys then waits for
     /// its read index: see `read_point.rs`.
     Local,
-    /// Like `Local`, and only if the member has replayed its log and has the keys of the majority.
+    /// Like `Local`, and only if the member has replayed its log and applies the writes of the majority.
     Watch,
     /// On the leader, which alone has the state. The call can be repeated after a broken connection.
     LeaderRead,

@@ -101,7 +101,7 @@ impl Gate {
             Access::Watch => {
                 // First, because Go's client retries after this error, but not after NO_LEADER.
                 self.readiness.check_local_read()?;
-                self.readiness.check_not_minority()?;
+                self.readiness.check_applying()?;
                 self.readiness.check_leader(call.requires_leader)?;
             }
             Access::LeaderRead | Access::LeaderWrite => return self.find_leader(call),

@@ -2,9 +2,8 @@
 
 use nezha_api::errors::{self, CallError, Reason};
 use nezha_api::etcd::AlarmType;
+use nezha_raft::CORRUPT_ALARM;
 use nezha_store::txn::{AuthError, Refusal};
-
-use crate::node_state::CORRUPT_ALARM;
 
 /// Returns the error for a command that has changed nothing.
 pub fn refusal_error(refusal: Refusal) -> CallError {

@@ -109,7 +109,7 @@ async fn respond(member: Started<'_>, path: &str, query: &str) -> Response<Body>
                 "write" => is_included("NOSPACE"),
                 "data_corruption" => is_included("CORRUPT"),
                 // kubeadm uses this form as a liveness probe, and a restart does not help.
-                "disk" => !is_local,
+                "disk" | "apply" => !is_local,
                 _ => true,
             });
             let problem = checks.iter().find(|check| !check.problem.is_empty());

@@ -1,5 +1,6 @@
 //! The parts of this node that the gate, the handlers and the background tasks share.
 
+mod health;
 mod readiness;
 mod responder;
 mod slow_requests;
@@ -16,7 +17,7 @@ use nezha_store::data_dir::Identity;
 use crate::config::Config;
 use crate::watch::Hub;
 
-pub use readiness::{CORRUPT_ALARM, REVISION_WAIT, Readiness};
+pub use readiness::{REVISION_WAIT, Readiness};
 pub use responder::{LeaderInfo, Responder};
 pub use start_phase::{Phase, StartPhase};
 pub use token_key::TokenKeys;
@@ -60,7 +61,7 @@ impl NodeState {
             slow_request: config.slow_request,
         });
         Self {
-            readiness: Arc::new(Readiness::new(responder.clone(), config.election_timeout)),
+            readiness: Arc::new(Readiness::new(responder.clone())),
             token_keys: Arc::new(TokenKeys::new(node_id, raft.clone(), store.clone())),
             name,
             node_id,

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use nezha_api::errors::{self, CallError};
-use nezha_api::etcd;
 use nezha_raft::{RaftHandle, ReadError};
 use nezha_store::Store;
 use tokio::sync::{Notify, watch};
@@ -18,32 +17,21 @@ use crate::metrics::LEADER_CHANGES;
 const LEADER_INTERVAL: Duration = Duration::from_millis(1);
 /// Maximum interval, because the loss of the leader does not change the metrics.
 const LEADER_INTERVAL_MAX: Duration = Duration::from_millis(50);
-/// Number of election timeouts without a leader after which the streams that require one end. With the time
-/// until the loss of the leader is noticed, this is at least three, as in etcd.
-const LEADERLESS_TIMEOUTS: u32 = 2;
-/// Number of election timeouts without a leader for which calls wait, if a majority responds. This is enough
-/// for several elections.
-const ELECTION_TIMEOUTS: u32 = 4;
 /// Maximum time for which a stale read or a progress notification waits for a revision that this member has
 /// returned.
 pub const REVISION_WAIT: Duration = Duration::from_secs(1);
-
-/// Error message of writes while the alarm CORRUPT is active.
-pub const CORRUPT_ALARM: &str = "the alarm CORRUPT is active, so all writes are rejected; compare the \
-                                 members with `kvctl check replicas`, then run `etcdctl alarm disarm`";
 
 /// Whether this member has started or is stopping, has a leader, and has applied what it has returned.
 pub struct Readiness {
     pub(crate) responder: Arc<Responder>,
     pub(crate) raft: RaftHandle,
     pub(crate) store: Arc<Store>,
-    /// Whether this node has had no leader for [`LEADERLESS_TIMEOUTS`].
+    /// Whether this node has had no leader for [`nezha_raft::Timing::leaderless`].
     is_leaderless: watch::Sender<bool>,
     /// Whether this node has lost its leader recently, and reaches a majority.
     is_electing: AtomicBool,
     /// Notified when the leader or [`Readiness::expects_leader`] changes, and when this node stops.
     pub(crate) leader_changed: Notify,
-    election_timeout: Duration,
     stopping: AtomicBool,
     stopped: Notify,
     ready: AtomicBool,
@@ -52,7 +40,7 @@ pub struct Readiness {
 }
 
 impl Readiness {
-    pub(super) fn new(responder: Arc<Responder>, election_timeout: Duration) -> Self {
+    pub(super) fn new(responder: Arc<Responder>) -> Self {
         Self {
             raft: responder.raft.clone(),
             store: responder.store.clone(),
@@ -60,7 +48,6 @@ impl Readiness {
             is_leaderless: watch::Sender::new(false),
             is_electing: AtomicBool::new(false),
             leader_changed: Notify::new(),
-            election_timeout,
             stopping: AtomicBool::new(false),
             stopped: Notify::new(),
             ready: AtomicBool::new(false),
@@ -93,7 +80,7 @@ impl Readiness {
     /// Waits until this node has had no leader for longer than an election takes. Waits at least one election
     /// timeout, so that calls that need no leader can finish.
     pub async fn wait_leaderless(&self) {
-        tokio::time::sleep(self.election_timeout).await;
+        tokio::time::sleep(self.raft.timing().election).await;
         drop(self.is_leaderless.subscribe().wait_for(|is_lost| *is_lost).await);
     }
 
@@ -216,27 +203,6 @@ impl Readiness {
         }
     }
 
-    /// Describes the corruption that this member has found. Monitoring needs no client certificate, so the
-    /// text contains neither keys nor files.
-    ///
-    /// Corrupt segments do not count: one lost value would otherwise make all members unready.
-    pub fn corruption(&self) -> Option<&'static str> {
-        let marks = self.store.marks();
-        if marks.is_minority() {
-            Some("keys differ from those of the majority, see `kvctl status`")
-        } else if marks.difference().is_some() {
-            Some(
-                "the members have different keys, and no majority shows which are correct, see `kvctl \
-                 status`",
-            )
-        } else if marks.has_corrupt_index() {
-            Some("the index is corrupt, see `kvctl status`")
-        } else {
-            let alarms = self.store.alarms();
-            alarms.has(etcd::AlarmType::Corrupt).then_some(CORRUPT_ALARM)
-        }
-    }
-
     /// Checks that no majority has other keys than this node. Errors: NOT_READY.
     pub fn check_not_minority(&self) -> Result<(), CallError> {
         if self.store.is_minority() {
@@ -282,13 +248,16 @@ impl Readiness {
             if info.leader.is_some() {
                 had_leader = Instant::now();
             }
-            let is_leaderless = had_leader.elapsed() > LEADERLESS_TIMEOUTS * self.election_timeout;
+            let is_leaderless = had_leader.elapsed() > self.raft.timing().leaderless();
             if is_leaderless != *self.is_leaderless.borrow() {
                 self.is_leaderless.send_replace(is_leaderless);
+                if is_leaderless && last_leader.is_some() {
+                    tracing::warn!(term = info.term, "still no leader");
+                }
             }
             let is_electing = info.leader.is_none()
                 && last_leader.is_some()
-                && had_leader.elapsed() < ELECTION_TIMEOUTS * self.election_timeout
+                && had_leader.elapsed() < self.raft.timing().attempt_timeout()
                 && self.raft.may_reach_majority();
             self.is_electing.store(is_electing, Ordering::Relaxed);
             if info != **self.responder.leader.load() {
@@ -299,6 +268,9 @@ impl Readiness {
                                 LEADER_CHANGES.inc();
                             }
                             tracing::info!(term = info.term, leader = leader.id, "leader changed");
+                        }
+                        None if self.raft.is_leader_changing() => {
+                            tracing::info!(term = info.term, "waiting for the next leader");
                         }
                         None => tracing::warn!(term = info.term, "no leader"),
                     }

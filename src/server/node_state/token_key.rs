@@ -3,7 +3,6 @@
 //! The decision depends only on the replicated state, so that a change of the leader cannot lose it.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use nezha_api::log::auth_change::Change;
 use nezha_api::log::request::Request;
@@ -13,9 +12,6 @@ use nezha_store::index::feature_level;
 use nezha_store::system::auth::token_key;
 use nezha_store::{Store, command};
 use tokio::sync::Mutex;
-
-/// Interval between two checks.
-const INTERVAL: Duration = Duration::from_millis(200);
 
 /// Creates and replaces the key of tokens.
 pub struct TokenKeys {
@@ -39,7 +35,7 @@ impl TokenKeys {
     /// Checks the key regularly, until the runtime ends.
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(self.raft.timing().heartbeat).await;
             self.rotate_if_exposed().await;
         }
     }

@@ -7,7 +7,7 @@
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 
-use http_body_util::Limited;
+use http_body_util::{BodyExt, Limited};
 use nezha_api::peer::peer_service_server::{PeerService, PeerServiceServer};
 use nezha_api::v1::WriteId;
 use nezha_api::{MESSAGE_BYTES_MAX, peer};
@@ -18,7 +18,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::config::Config;
-use crate::membership::bootstrap::{MemberCall, initial_options};
+use crate::membership::bootstrap::{CopyGuard, MemberCall, PeerCaller, initial_options};
 use nezha_raft::addr_problem;
 use nezha_raft::{PeerServer, call_stream};
 use nezha_store::index::feature_level;
@@ -30,12 +30,15 @@ pub const UNCHECKED_PATHS: [&str; 2] = [
 ];
 /// Maximum size of their requests, which contain up to four addresses of about 260 bytes.
 const UNCHECKED_BYTES_MAX: usize = 4 << 10;
+/// The method that delivers log entries.
+const APPEND_STREAM_PATH: &str = "/nezha.peer.v1.PeerService/AppendStream";
 
 /// Implements `PeerService`, and forwards calls to [`PeerServer`] when it is available.
 #[derive(Clone)]
 pub struct PeerPort {
     own: Arc<OwnIdentity>,
     server: Arc<OnceLock<PeerServer>>,
+    copies: Arc<CopyGuard>,
 }
 
 struct OwnIdentity {
@@ -61,7 +64,7 @@ pub enum DirContents {
 
 impl PeerPort {
     /// Creates the service of a node that is starting. `incarnation`: the existing or future one.
-    pub fn new(config: &Config, incarnation: u64, contents: DirContents) -> Self {
+    pub fn new(config: &Config, peer_caller: PeerCaller, incarnation: u64, contents: DirContents) -> Self {
         let own = OwnIdentity {
             config: config.clone(),
             incarnation,
@@ -72,6 +75,7 @@ impl PeerPort {
         Self {
             own: Arc::new(own),
             server: Arc::default(),
+            copies: Arc::new(CopyGuard::new(peer_caller)),
         }
     }
 
@@ -144,12 +148,20 @@ impl PeerPort {
                 .max_decoding_message_size(UNCHECKED_BYTES_MAX)
                 .call(request);
         }
-        let (mut parts, body) = request.into_parts();
+        let (mut parts, mut body) = request.into_parts();
         let metadata = MetadataMap::from_headers(parts.headers);
         if let Err(status) = self.check_sender(&metadata) {
             return Box::pin(async move { Ok(status.into_http()) });
         }
         parts.headers = metadata.into_headers();
+        if parts.uri.path() == APPEND_STREAM_PATH
+            && let Some(receiver) = self.server.get().cloned()
+        {
+            body = Body::new(body.map_frame(move |frame| {
+                receiver.record_frame(frame.data_ref().map_or(0, |data| data.len()));
+                frame
+            }));
+        }
         let request = http::Request::from_parts(parts, body);
         server.max_decoding_message_size(MESSAGE_BYTES_MAX).call(request)
     }
@@ -206,7 +218,12 @@ impl PeerService for PeerPort {
         &self,
         request: Request<peer::AnnounceStartRequest>,
     ) -> Result<Response<peer::AnnounceStartResponse>, Status> {
-        self.server()?.announce_start(request).await
+        let server = self.server()?;
+        self.copies.check(server.identity(), request.get_ref()).await?;
+        if request.get_ref().is_dry_run {
+            return Ok(Response::new(peer::AnnounceStartResponse {}));
+        }
+        server.announce_start(request).await
     }
 
     async fn append_stream(
@@ -311,6 +328,11 @@ mod tests {
         crate::config::Options::from(options).resolve(|_| None).unwrap()
     }
 
+    fn new_port(incarnation: u64, contents: DirContents) -> PeerPort {
+        let caller = PeerCaller::new(&Default::default(), &config());
+        PeerPort::new(&config(), caller, incarnation, contents)
+    }
+
     /// Sends 100 KB of empty messages as `sender`: member id and incarnation. Returns the error, and the
     /// number of bytes that the port has read.
     async fn flood(port: &PeerPort, method: &str, sender: Option<(u64, u64)>) -> (Status, usize) {
@@ -354,7 +376,7 @@ mod tests {
     /// Regression: the port decoded up to 68 MiB of any sender.
     #[tokio::test]
     async fn only_a_checked_member_can_send_a_large_request() {
-        let [starting, open] = [(); 2].map(|()| PeerPort::new(&config(), 10, DirContents::Member));
+        let [starting, open] = [(); 2].map(|()| new_port(10, DirContents::Member));
         open.open(server());
         for (port, sender, code, is_refused) in [
             (&starting, Some((2, 20)), Code::Unavailable, false),
@@ -388,7 +410,7 @@ mod tests {
     }
 
     async fn identify(contents: DirContents) -> Result<Response<peer::IdentifyResponse>, Status> {
-        let port = PeerPort::new(&config(), 7, contents);
+        let port = new_port(7, contents);
         port.identify(Request::new(peer::IdentifyRequest::default()))
             .await
     }
@@ -396,7 +418,7 @@ mod tests {
     /// Regression: members of an earlier cluster with another token prevented a new one for ever.
     #[tokio::test(start_paused = true)]
     async fn only_a_call_for_its_own_address_and_token_stops_an_empty_node_for_ever() {
-        let port = PeerPort::new(&config(), 7, DirContents::Empty);
+        let port = new_port(7, DirContents::Empty);
         for (addr, token, is_stopped) in [
             ("other:2", Some("new"), false),
             ("n1:2", Some("old"), false),

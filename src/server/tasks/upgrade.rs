@@ -2,28 +2,30 @@
 //! support a higher one.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::join_all;
 use nezha_api::log::RaiseFeatureLevel;
 use nezha_api::log::request::Request;
+use tokio::time::Instant;
 
 use nezha_raft::{NodeId, RaftHandle, ServerState};
 use nezha_store::Store;
 use nezha_store::command;
 use nezha_store::index::feature_level;
 
-/// Interval at which the leader requests the levels of the members.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// Number of heartbeat intervals between two requests for the levels of the members.
+const INTERVAL_HEARTBEATS: u32 = 5;
 
 /// Runs until the cluster has the highest feature level of this build.
 pub async fn run(raft: RaftHandle, node_id: NodeId, store: Arc<Store>) {
     let current = || store.index().state().feature_level;
-    let mut logged = Vec::new();
+    let timing = raft.timing();
+    let (mut logged, mut leads_since) = (Vec::new(), Instant::now());
     while current() < feature_level::supported() {
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(timing.heartbeat * INTERVAL_HEARTBEATS).await;
         let metrics = raft.metrics();
         if metrics.role != ServerState::Leader {
+            leads_since = Instant::now();
             continue;
         }
         // Earlier responses do not count: a member may have been downgraded since.
@@ -33,10 +35,17 @@ pub async fn run(raft: RaftHandle, node_id: NodeId, store: Arc<Store>) {
             .filter(|m| m.id != node_id && !m.is_unstarted());
         let levels = join_all(others.clone().map(|member| raft.feature_level_of(member))).await;
         let level = levels.iter().copied().fold(feature_level::supported(), u32::min);
+        // A new cluster reaches the level with its first entries, and so during this iteration.
+        if current() >= feature_level::supported() {
+            return;
+        }
         if level <= current() {
-            let older = others.zip(levels).filter(|(_, level)| *level <= current());
+            // The members of a new cluster do not respond (level 0) until they have started.
+            let is_overdue = leads_since.elapsed() > timing.attempt_timeout();
+            let is_reported = |level| level <= current() && (level > 0 || is_overdue);
+            let older = others.zip(levels).filter(|(_, level)| is_reported(*level));
             let members: Vec<_> = older.map(|(member, _)| member.node.name.clone()).collect();
-            if members != logged {
+            if !members.is_empty() && members != logged {
                 tracing::info!(?members, "upgrade waits for older or unreachable members");
                 logged = members;
             }

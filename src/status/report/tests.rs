@@ -59,7 +59,7 @@ fn kinds(report: &Report) -> Vec<ProblemKind> {
 
 #[test]
 fn each_failure_has_its_problem_and_advice() {
-    let cases: [(Change, bool, &[ProblemKind]); 19] = [
+    let cases: [(Change, bool, &[ProblemKind]); 21] = [
         (|all| all.clear(), false, &[NoResponse]),
         (
             |all| all[1].header.as_mut().unwrap().cluster_id = 8,
@@ -98,6 +98,8 @@ fn each_failure_has_its_problem_and_advice() {
         ),
         (|all| all[1].inconsistency = "x".into(), true, &[Inconsistency]),
         (|all| all[1].disk_full = "x".into(), true, &[DiskFull]),
+        (|all| all[1].file_error = "x".into(), true, &[FileError]),
+        (|all| all[1].apply_stall = "x".into(), true, &[ApplyStall]),
         (|all| all[1].ready = false, true, &[NotReady]),
         (
             |all| all[1].header.as_mut().unwrap().node_id = 9,

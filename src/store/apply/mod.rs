@@ -11,6 +11,7 @@ mod import;
 mod relocate;
 #[cfg(test)]
 mod tests;
+pub(crate) mod thread;
 mod txn;
 
 use std::sync::Arc;
@@ -77,6 +78,7 @@ impl Store {
         entries: Vec<Entry>,
         context: &ApplyContext<'_>,
     ) -> Result<Vec<ApplyResult>, IndexError> {
+        let _thread = self.apply_thread.enter();
         self.waiting_applies.fetch_add(1, Ordering::Relaxed);
         let _commits = self.commits();
         self.waiting_applies.fetch_sub(1, Ordering::Relaxed);

@@ -17,11 +17,13 @@ mod etcd;
 mod identity;
 mod lock;
 mod marks_file;
+mod monitored_fs;
 mod peers;
 mod permissions;
 mod stores;
 #[cfg(test)]
 mod tests;
+mod write_monitor;
 
 use std::fs;
 use std::io::{self, Write};
@@ -37,13 +39,18 @@ use identity::IdentityFile;
 pub use identity::{Identity, read_cluster_id};
 use lock::{FileLock, LOCK, lock};
 pub use marks_file::MarksFile;
+use monitored_fs::MonitoredFs;
 pub use peers::{OlderCopy, PeerError, PeerRecords, Peers, RecordError, StartRecord};
+pub use write_monitor::WriteMonitor;
+
+const LOG_DIR: &str = "log";
 
 /// Data directory of a node, locked until it is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     fs: Arc<dyn Fs>,
     path: PathBuf,
+    write_monitor: Arc<WriteMonitor>,
     /// Content of IDENTITY when it was last read or written, for its repair.
     identity_file: Mutex<Option<IdentityFile>>,
     /// The kernel releases the lock if the process is killed.
@@ -80,12 +87,7 @@ impl DataDir {
         {
             return Err(io_error("write", &path.join(LOCK))(error));
         }
-        let data = DataDir {
-            fs: on,
-            path: path.into(),
-            identity_file: Mutex::default(),
-            _lock: Some(lock),
-        };
+        let data = DataDir::new(on, path, Some(lock));
         data.make_private()?;
         Ok(data)
     }
@@ -95,24 +97,34 @@ impl DataDir {
         if !path.is_dir() {
             return Err(io_error("open", path)(io::ErrorKind::NotFound.into()));
         }
-        Ok(DataDir {
-            fs: Arc::new(OsFs),
-            path: path.into(),
-            identity_file: Mutex::default(),
-            _lock: Some(lock(path)?),
-        })
+        Ok(DataDir::new(Arc::new(OsFs), path, Some(lock(path)?)))
     }
 
     /// Opens a directory without locking it, and creates it if needed; for tests and simulations, whose files
     /// no other process can access.
     pub fn unlocked(fs: Arc<dyn Fs>, path: &Path) -> Result<DataDir, DataDirError> {
         fs.create_dir_all(path).map_err(io_error("create", path))?;
-        Ok(DataDir {
-            fs,
+        Ok(DataDir::new(fs, path, None))
+    }
+
+    fn new(fs: Arc<dyn Fs>, path: &Path, lock: Option<FileLock>) -> DataDir {
+        let write_monitor = Arc::<WriteMonitor>::default();
+        DataDir {
+            fs: Arc::new(MonitoredFs {
+                inner: fs,
+                monitor: write_monitor.clone(),
+                log_dir: path.join(LOG_DIR),
+            }),
             path: path.into(),
+            write_monitor,
             identity_file: Mutex::default(),
-            _lock: None,
-        })
+            _lock: lock,
+        }
+    }
+
+    /// The monitor of the writes through [`DataDir::fs`], and of the flushes of the index.
+    pub fn write_monitor(&self) -> &WriteMonitor {
+        &self.write_monitor
     }
 
     /// The directory.
@@ -127,7 +139,7 @@ impl DataDir {
 
     /// Directory of the Raft log.
     pub fn log_dir(&self) -> PathBuf {
-        self.path.join("log")
+        self.path.join(LOG_DIR)
     }
 
     /// Opens the file PEERS.

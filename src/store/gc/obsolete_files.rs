@@ -97,7 +97,7 @@ impl Store {
         segments: BTreeSet<SegmentId>,
     ) -> Result<bool, StoreError> {
         if !planted!("unlink-before-flush") {
-            super_version.index.flush()?;
+            self.flush_index(super_version.index())?;
         }
         let live_bytes = super_version.index.live_bytes();
         let live: Vec<_> = segments.iter().filter(|id| live_bytes.contains_key(id)).collect();

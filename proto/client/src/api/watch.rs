@@ -21,8 +21,8 @@ const ALL_WATCHES: i64 = -1;
 
 /// A running watch: each change of its keys once, in the order of the revisions.
 ///
-/// If the connection fails, or the member stops or loses its leader, the watch resumes at the next revision
-/// on any member. The pings of the connection detect a member that hangs; see
+/// If the connection fails, or the member stops, loses its leader or cannot apply, the watch resumes at the
+/// next revision on any member. The pings of the connection detect a member that hangs; see
 /// [`Dialer::with_ping_interval`](crate::Dialer::with_ping_interval).
 ///
 /// Flow control blocks the server while the caller does not read updates. Dropping the watch cancels it.

@@ -5,6 +5,7 @@
 )]
 
 mod calls;
+mod login;
 mod pipeline;
 mod scan;
 mod session;

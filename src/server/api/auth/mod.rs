@@ -139,6 +139,9 @@ impl AuthHandler {
         call: CallContext,
     ) -> Result<AuthenticateResponse, CallError> {
         let caught_up = self.authorizer.catch_up(&call).await;
+        if caught_up.is_err() {
+            self.readiness.check_may_authenticate()?;
+        }
         let name = login.name.clone();
         let read = || {
             let state = self.store.auth().state();

@@ -96,6 +96,8 @@ impl EtcdMaintenance {
                 )
             })
             .collect();
+        let faults = [status.disk_hang, status.file_error, status.apply_stall];
+        errors.extend(faults.into_iter().filter(|fault| !fault.is_empty()));
         if leader == 0 {
             errors.insert(0, "etcdserver: no leader".to_owned());
         }

@@ -54,6 +54,7 @@ impl KvHandler {
             response = outcomes.response(write, kind, &call) => response?,
             () = self.readiness.wait_no_majority() => return Err(self.responder.not_leader()),
             error = self.readiness.interrupted(false) => return Err(error),
+            error = self.readiness.wait_not_applying() => return Err(error),
         };
         let (response, permit) = response.map_or((None, None), |Admitted(bytes, permit)| {
             (Some(bytes.into()), permit)

@@ -49,6 +49,9 @@ impl LeaseHandler {
                 biased;
                 () = responses.closed() => return,
                 error = self.readiness.interrupted(call.requires_leader) => Err(error),
+                // etcd's clients wait for a lock with a watch, which they reopen forever. The lease of a
+                // waiter that knows no other member must expire, or it blocks the lock for all.
+                error = self.readiness.wait_not_applying() => Err(error),
                 error = authorization.revoked() => Err(error),
                 result = self.renew_all(&gate, requests, &call, &responses) => authorization.finish(result),
             };

@@ -1,6 +1,7 @@
 //! The state of this node as Prometheus metrics, read at each request.
 
 use nezha_api::v1::{GcLevel, GcStatusResponse};
+use nezha_raft::LinkStatus;
 use nezha_raft::ServerState;
 use nezha_store::StoreError;
 use prometheus::core::Collector;
@@ -37,6 +38,27 @@ impl NodeMetrics {
         let gauges = GaugeVec::new(opts, &[label]).expect("the names are valid");
         for (of, value) in values {
             gauges.with_label_values(&[of]).add(*value);
+        }
+        self.0.extend(gauges.collect());
+    }
+
+    fn links(&mut self, links: Vec<LinkStatus>) {
+        if links.is_empty() {
+            return;
+        }
+        let opts = Opts::new(
+            "nezha_peer_unreachable_seconds",
+            "Time for which this member has been unable to call another one. 0 if the link works.",
+        );
+        let gauges = GaugeVec::new(opts, &["peer", "cause"]).expect("the names are valid");
+        for link in links {
+            let (seconds, cause) = match link.outage {
+                Some((duration, failure)) => (duration.as_secs_f64(), failure.cause.label()),
+                None => (0.0, "none"),
+            };
+            gauges
+                .with_label_values(&[link.name.as_str(), cause])
+                .set(seconds);
         }
         self.0.extend(gauges.collect());
     }
@@ -168,6 +190,7 @@ impl MaintenanceHandler {
             "member",
             &lags,
         );
+        to.links(self.raft.links());
         let pending = self.raft.pending_commit();
         to.gauge(
             "nezha_raft_pending_commit_seconds",
@@ -178,6 +201,11 @@ impl MaintenanceHandler {
             "nezha_ready",
             "Whether this member has replayed its log.",
             self.readiness.is_ready(),
+        );
+        to.gauge(
+            "nezha_healthy",
+            "Whether this member finds no fault in its disk, its index and apply.",
+            self.raft.health().fault().is_none(),
         );
     }
 

@@ -115,13 +115,17 @@ impl MaintenanceHandler {
         } else {
             "still replaying the Raft log"
         };
-        let corruption = self.readiness.corruption().unwrap_or_default();
+        let health = self.raft.health();
+        let corruption = health.corruption.unwrap_or_default();
+        let disk = health.disk_hang.or(health.file_error);
+        let stall = health.apply_stall.map(|stall| stall.to_string());
         let write_error = self.proposer.write_error();
         let write_error = write_error.map_or_else(String::new, |status| status.message);
         vec![
             HealthCheck::new("serializable_read", Affects::Reads, replay.to_owned()),
             HealthCheck::new("data_corruption", Affects::Reads, corruption.to_owned()),
-            HealthCheck::new("disk", Affects::Reads, self.disk_hang()),
+            HealthCheck::new("disk", Affects::Reads, disk.unwrap_or_default()),
+            HealthCheck::new("apply", Affects::Reads, stall.unwrap_or_default()),
             HealthCheck::new("write", Affects::Writes, write_error),
         ]
     }
@@ -277,7 +281,7 @@ impl MaintenanceHandler {
                 ..StatusResponse::default()
             }
         };
-        let metrics = self.raft.metrics();
+        let (metrics, health) = (self.raft.metrics(), self.raft.health());
         let index = self.store.index();
         let (state, cache) = (index.state(), index.cache_stats());
         let store = self.store.clone();
@@ -294,20 +298,20 @@ impl MaintenanceHandler {
         let (used, free) = sizes.await?;
         let disk_bytes = used.map_err(|e| unmeasured(&e))?;
         let disk = free.map_err(|e| unmeasured(&e))?;
-        let unreachable = self.raft.unreachable_members();
-        let unreachable_names = unreachable
-            .iter()
-            .map(|(member, _)| member.name.clone())
-            .collect();
-        let unreachable = unreachable.into_iter();
-        let unreachable = unreachable.map(|(member, failure)| {
-            let (name, addr, seconds) = (member.name, member.peer_addr, failure.since.elapsed().as_secs());
+        let broken_links = self.raft.links().into_iter().filter_map(|link| {
+            let (duration, failure) = link.outage?;
             // kvctl 0.2.0 recognises the member by the start of this text.
-            format!(
-                "{name} ({addr}) has been unreachable for {seconds} s: {}",
-                failure.cause
-            )
+            let text = format!(
+                "{} ({}) has been unreachable from {} for {} s: {}",
+                link.name,
+                link.addr,
+                self.responder.name,
+                duration.as_secs(),
+                failure.text
+            );
+            Some((text, link.name))
         });
+        let (unreachable_members, unreachable_names) = broken_links.unzip();
         Ok(StatusResponse {
             header: Some(self.responder.local_header()),
             name: self.responder.name.clone(),
@@ -347,8 +351,12 @@ impl MaintenanceHandler {
             index_reads: cache.reads,
             index_misses: cache.misses,
             disk_full: self.store.log().disk_full().unwrap_or_default(),
-            disk_hang: self.disk_hang(),
-            unreachable_members: unreachable.collect(),
+            disk_hang: health.disk_hang.unwrap_or_default(),
+            file_error: health.file_error.unwrap_or_default(),
+            apply_stall: health
+                .apply_stall
+                .map_or_else(String::new, |stall| stall.to_string()),
+            unreachable_members,
             unreachable_names,
             disk_low: self.disk_low(),
             warnings: self.warnings(&disk).await,

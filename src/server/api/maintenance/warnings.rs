@@ -27,16 +27,6 @@ impl MaintenanceHandler {
         warnings
     }
 
-    /// Describes a write of the log that hangs; empty if there is none.
-    pub(super) fn disk_hang(&self) -> String {
-        self.raft.disk_hang().map_or_else(String::new, |wait| {
-            format!(
-                "the disk hangs: a write of the log has waited {:.1} s",
-                wait.as_secs_f64()
-            )
-        })
-    }
-
     /// Returns why the disk of this member takes no puts; empty if it has space.
     pub(super) fn disk_low(&self) -> String {
         let disk = self.gc.write_controller().space().disk;

@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use nezha_api::errors::{self, CallError};
+use nezha_api::errors::CallError;
 use nezha_store::Store;
 use tokio::time::sleep;
 
@@ -52,13 +52,13 @@ impl WatchHandler {
         Ok((Watcher::new(self.watch_hub.clone(), group).await, permit))
     }
 
-    /// Waits until a call must end, and returns its error: as [`Readiness::interrupted`], or this member is
-    /// in the minority.
+    /// Waits until a call must end, and returns its error: as [`Readiness::interrupted`] and
+    /// [`Readiness::wait_not_applying`].
     pub async fn interrupted(&self, call: &CallContext) -> CallError {
         tokio::select! {
             biased;
             error = self.readiness.interrupted(call.requires_leader) => error,
-            () = self.store.wait_minority() => errors::in_minority(&self.responder.name),
+            error = self.readiness.wait_not_applying() => error,
         }
     }
 

@@ -8,7 +8,6 @@ mod tokens;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use nezha_api::errors::{self, CallError};
 use nezha_raft::PeerIdentity;
@@ -29,9 +28,6 @@ use crate::memory::Account;
 use crate::node_state::Readiness;
 use audit::AuditRecord;
 use tokens::Tokens;
-
-/// Maximum time for which a call waits until this member has the current users and roles.
-const CATCH_UP_WAIT: Duration = Duration::from_secs(1);
 
 /// Checks the calls of one member.
 pub struct Authorizer {
@@ -154,6 +150,10 @@ impl Authorizer {
         authorization.refusal = checked.err();
         match (checked, caught_up) {
             (Err(AuthError::PermissionDenied), Err(error)) => Err(error),
+            (Err(error @ AuthError::InvalidToken), Err(_)) => {
+                self.readiness.check_may_authenticate()?;
+                Err(auth_error(error))
+            }
             (Err(error), _) => Err(auth_error(error)),
             (Ok(()), Err(error)) if is_undecided => authorization.finish(Err(error)),
             (Ok(()), _) => Ok(authorization),
@@ -181,9 +181,9 @@ impl Authorizer {
 
     /// Waits until this member has applied all acknowledged changes. Errors: those of a linearizable read.
     pub async fn catch_up(&self, call: &CallContext) -> Result<(), CallError> {
-        let mut call = call.clone();
-        // A client must not skip the wait with a short deadline.
-        call.deadline = Instant::now() + CATCH_UP_WAIT;
+        let (mut call, now) = (call.clone(), Instant::now());
+        let remaining = call.deadline.saturating_duration_since(now);
+        call.deadline = now + self.readiness.raft.timing().auth_wait(remaining);
         self.readiness.wait_readable(false, &call).await.map(drop)
     }
 

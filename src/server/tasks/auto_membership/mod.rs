@@ -17,7 +17,9 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt;
 use futures::future::join_all;
+use futures::stream::FuturesUnordered;
 use nezha_api::errors::{self, CallError};
 use nezha_api::peer::{IdentifyRequest, JoinRequest, JoinResponse, Promotion};
 use nezha_api::v1::{StatusRequest, StatusResponse};
@@ -43,10 +45,6 @@ mod planted_bugs;
 const INTERVAL: Duration = Duration::from_millis(500);
 /// Delay after a change has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// Timeout of a change that this task makes.
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// A member is alive if it returns its status within this time.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Implements `JoinService`, and changes the membership in the background.
 pub struct AutoMembership {
@@ -58,6 +56,7 @@ pub struct AutoMembership {
     scrubs: VoterScrubs,
     node: Arc<NodeState>,
     dialer: Dialer,
+    caller: bootstrap::PeerCaller,
     /// Held from the checks of a change until its end.
     changing: Mutex<()>,
 }
@@ -79,6 +78,7 @@ impl AutoMembership {
             changes,
             scrubs: VoterScrubs::new(scrubber, dialer.clone()),
             node,
+            caller: bootstrap::PeerCaller::new(&dialer, config),
             dialer,
             changing: Mutex::default(),
         }
@@ -208,12 +208,13 @@ impl AutoMembership {
         if request.has_data && request.cluster_id == 0 {
             Err(format!(
                 "IDENTITY of this node is corrupt, and its data may not belong to cluster {cluster_id:016x}. \
-                 Next: start all members; if this error remains, move its data directory away"
+                 Next: start all members; if this error remains while `kvctl status` shows a healthy \
+                 majority, move its data directory away"
             ))
         } else if ![0, cluster_id].contains(&request.cluster_id) {
             Err(format!(
-                "the data of this node belongs to cluster {:016x}, not to {cluster_id:016x}. Next: delete \
-                 its data directory",
+                "the data of this node belongs to cluster {:016x}, not to {cluster_id:016x}. Next: if \
+                 `kvctl status` shows a healthy majority with the right data, move its data directory away",
                 request.cluster_id
             ))
         } else {
@@ -251,14 +252,15 @@ impl AutoMembership {
     /// of a request therefore cannot remove a member that has received log entries.
     async fn check_no_identity(&self, request: &JoinRequest) -> Result<(), String> {
         let addr = &request.peer_addr;
-        match bootstrap::identify(&self.dialer, addr, IdentifyRequest::default()).await {
-            Ok(found) if (found.response.node_id, found.response.incarnation) == (0, request.incarnation) => {
-                Ok(())
-            }
+        match self.caller.identify(addr, &IdentifyRequest::default()).await {
+            Ok(found) if (found.node_id, found.incarnation) == (0, request.incarnation) => Ok(()),
             Ok(_) => Err(format!(
                 "another node responds at {addr}. Next: check --advertise-peer"
             )),
-            Err(reason) => Err(format!("the leader cannot reach this node at {addr}: {reason}")),
+            Err(status) => Err(format!(
+                "the leader cannot reach this node at {addr}: {}",
+                errors::describe_status(&status)
+            )),
         }
     }
 
@@ -269,8 +271,9 @@ impl AutoMembership {
         let has_corrupt_file = self.node.store.marks().is_corrupt();
         if let Some(corruption) = self
             .node
-            .readiness
-            .corruption()
+            .raft
+            .health()
+            .corruption
             .or(has_corrupt_file.then_some("see `kvctl status`"))
         {
             return Err(format!(
@@ -308,11 +311,12 @@ impl AutoMembership {
             let response = client.status(StatusRequest::default()).await;
             response.map_err(|status| status.message().to_owned())
         };
-        match timeout(STATUS_TIMEOUT, request).await {
+        let limit = self.node.raft.timing().attempt_timeout();
+        match timeout(limit, request).await {
             Ok(Ok(status)) if status.get_ref().ready => Ok(status.into_inner()),
             Ok(Ok(_)) => Err("still replaying the Raft log".to_owned()),
             Ok(Err(reason)) => Err(reason),
-            Err(_) => Err(format!("no response within {STATUS_TIMEOUT:?}")),
+            Err(_) => Err(format!("no response within {limit:?}")),
         }
     }
 
@@ -353,7 +357,7 @@ impl AutoMembership {
         let Some(id) = self.node.raft.member_with_corrupt_index().await else {
             return Ok(());
         };
-        let deadline = Instant::now() + CHANGE_TIMEOUT;
+        let deadline = Instant::now() + self.node.raft.timing().change_timeout();
         let _changing = self.lock(deadline).await?;
         let members = self.changes.agreed_members(deadline).await?;
         let Some(corrupt) = members.iter().find(|member| member.id == id) else {
@@ -373,7 +377,7 @@ impl AutoMembership {
 
     /// Makes the next change, if one is due.
     async fn step(&self) -> Result<(), CallError> {
-        let deadline = Instant::now() + CHANGE_TIMEOUT;
+        let deadline = Instant::now() + self.node.raft.timing().change_timeout();
         let _changing = self.lock(deadline).await?;
         let raft = &self.node.raft;
         let metrics = raft.metrics();
@@ -387,13 +391,14 @@ impl AutoMembership {
             return self.changes.change(deadline, "cluster", complete).await;
         }
         // Promotions come first: the size may be unknown, and a removal may need the new voter.
+        let mut learners = FuturesUnordered::new();
         for learner in metrics.members.iter().filter(|m| !m.voter && is_automatic(m)) {
-            if raft.has_caught_up(&metrics, learner)
-                && self
-                    .status(learner)
-                    .await
-                    .is_ok_and(|status| is_unmarked(&status))
-            {
+            if raft.has_caught_up(&metrics, learner) {
+                learners.push(async move { (learner, self.status(learner).await) });
+            }
+        }
+        while let Some((learner, status)) = learners.next().await {
+            if status.is_ok_and(|status| is_unmarked(&status)) {
                 return self.changes.promote(learner, deadline).await;
             }
         }
@@ -406,8 +411,9 @@ impl AutoMembership {
         }
         // A member that is down is removed first, because the majority may depend on the other surplus
         // members until then.
-        let statuses = join_all(surplus.iter().map(|member| self.status(member))).await;
-        let down = statuses.iter().rposition(Result::is_err);
+        let limit = raft.timing().outage();
+        let statuses = join_all(surplus.iter().map(|member| timeout(limit, self.status(member)))).await;
+        let down = statuses.iter().rposition(|status| !matches!(status, Ok(Ok(_))));
         match down.map(|at| &surplus[at]).or(surplus.last()) {
             Some(member) => self.changes.remove(member, deadline).await,
             None => Ok(()),

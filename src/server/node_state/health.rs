@@ -1,0 +1,43 @@
+//! Ends streams and refuses logins according to the [`Health`](nezha_raft::Health) of this member.
+
+use nezha_api::errors::{self, CallError};
+
+use super::readiness::Readiness;
+
+impl Readiness {
+    /// Checks that this member applies the writes of the majority, as watches and locks need.
+    ///
+    /// Errors: NOT_READY.
+    pub fn check_applying(&self) -> Result<(), CallError> {
+        self.check_not_minority()?;
+        match self.raft.health().apply_stall {
+            Some(stall) => Err(self.unhealthy(&stall.to_string())),
+            None => Ok(()),
+        }
+    }
+
+    /// Waits until [`Readiness::check_applying`] fails, and returns the error.
+    pub async fn wait_not_applying(&self) -> CallError {
+        tokio::select! {
+            biased;
+            () = self.store.wait_minority() => errors::in_minority(&self.responder.name),
+            stall = self.raft.wait_apply_stall() => self.unhealthy(&stall.to_string()),
+        }
+    }
+
+    /// Checks whether this member may issue or reject tokens although it has failed to catch up. If its own
+    /// fault is the cause, the others may have a newer key. A leader has no better member to refer to.
+    ///
+    /// Errors: NOT_READY.
+    pub fn check_may_authenticate(&self) -> Result<(), CallError> {
+        match self.raft.health().staleness() {
+            Some(fault) if !self.raft.metrics().is_leader() => Err(self.unhealthy(&fault)),
+            _ => Ok(()),
+        }
+    }
+
+    fn unhealthy(&self, fault: &str) -> CallError {
+        let error = errors::unhealthy(&self.responder.name, fault);
+        self.responder.with_leader(error)
+    }
+}
