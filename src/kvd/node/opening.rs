@@ -8,12 +8,11 @@ use std::sync::Arc;
 use nezha_gc::plan::Limits;
 use nezha_raft::{OfflineStore, RaftHandle, RaftSettings};
 use nezha_server::config::{Bootstrap, Config, GcMode, MIB};
-use nezha_server::membership::bootstrap::{self, BootstrapError, auto_join};
+use nezha_server::membership::bootstrap::{self, BootstrapError, PeerCaller, auto_join};
 use nezha_server::tasks::gc;
 use nezha_server::{Phase, StartPhase};
 use nezha_store::data_dir::{DataDir, DataDirError, Identity, has_etcd_data};
 use nezha_store::{Executor, Store, StoreOptions};
-use nezha_transport::Dialer;
 use nezha_vlog::fs::{DiskSpace, Fs};
 
 use super::replacement::replaced_identity;
@@ -57,7 +56,7 @@ pub(super) struct OpenedDir {
 pub(super) async fn open_data_dir(
     config: &mut Config,
     parts: &NodeParts,
-    dialer: &Dialer,
+    caller: &PeerCaller,
 ) -> Result<OpenedDir, NodeError> {
     let (dir, fs) = (config.data_dir.clone(), parts.fs.clone());
     // Next to these files, an empty store would look as if all keys were lost.
@@ -102,7 +101,7 @@ pub(super) async fn open_data_dir(
     }
     let (identity, removed) = match (replaced_identity(&found), found) {
         (Some(corrupt), _) if checks_removal => (None, Some(corrupt)),
-        (_, Ok(Some(old))) if checks_removal && auto_join::was_removed(dialer, config, &old).await => {
+        (_, Ok(Some(old))) if checks_removal && auto_join::was_removed(caller, config, &old).await => {
             (None, Some(old))
         }
         (_, found) => {
@@ -197,13 +196,13 @@ pub(super) async fn open_store(
 pub(super) async fn restore_backup(
     config: &Config,
     parts: &NodeParts,
-    dialer: &Dialer,
+    caller: &PeerCaller,
     data: &Arc<DataDir>,
     identity: &Identity,
     phase: &StartPhase,
 ) -> Result<(), NodeError> {
     if let Some(target) = bootstrap::backup_to_restore(config, identity)
-        && let Some((voters, _)) = bootstrap::initial_members(dialer, config, identity).await?
+        && let Some((voters, _)) = bootstrap::initial_members(caller, config, identity).await?
     {
         let (store, writer) = open_store(config, parts, data).await?;
         let (target, options, id) = (target.to_owned(), config.restore.clone(), identity.node_id);
@@ -225,7 +224,7 @@ pub(super) fn is_new_store(store: &Store) -> bool {
 
 /// Creates the cluster if it does not exist yet and this node is responsible for it.
 pub(super) async fn create_cluster(
-    dialer: &Dialer,
+    caller: &PeerCaller,
     config: &Config,
     identity: &Identity,
     raft: &RaftHandle,
@@ -234,7 +233,7 @@ pub(super) async fn create_cluster(
         return Ok(());
     }
     systemd::report_waiting();
-    if let Some((members, level)) = bootstrap::initial_members(dialer, config, identity).await? {
+    if let Some((members, level)) = bootstrap::initial_members(caller, config, identity).await? {
         tracing::info!(members = members.len(), "creating the cluster");
         raft.initialize(members, level).await?;
     }

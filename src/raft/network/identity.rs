@@ -31,6 +31,8 @@ pub struct PeerIdentity {
     pub node_id: NodeId,
     /// Random number of the data directory. A wiped directory gets a new one.
     pub incarnation: u64,
+    /// Random number of this process. A copy of the directory runs with another one.
+    pub run_id: u64,
     /// Persistent records about the other members.
     pub peers: Arc<Peers>,
     /// Runs blocking work, and stops the process.
@@ -84,6 +86,7 @@ impl PeerIdentity {
             cluster_id: identity.cluster_id,
             node_id: identity.node_id,
             incarnation: identity.incarnation,
+            run_id: rand::random_range(1..=u64::MAX),
             peers,
             executor,
             known_peers: Mutex::default(),
@@ -121,9 +124,17 @@ impl PeerIdentity {
         self.known_peers.lock().addrs.get(&id).cloned()
     }
 
+    /// Returns the current peer address of member `id`, and that of its last recorded start. Either may be
+    /// outdated.
+    pub fn recorded_addrs(&self, id: NodeId) -> BTreeSet<String> {
+        let announced = self.peers.addrs().into_iter().filter(|(member, _)| *member == id);
+        let current = self.addr_of(id).filter(|addr| !addr.is_empty());
+        announced.map(|(_, addr)| addr).chain(current).collect()
+    }
+
     /// Sets the peer address of member `id` from the membership, unless the member advertises another one,
     /// or was reached at its planned one.
-    pub(crate) fn set_member_addr(&self, id: NodeId, addrs: &MemberAddrs) {
+    pub fn set_member_addr(&self, id: NodeId, addrs: &MemberAddrs) {
         let mut known_peers = self.known_peers.lock();
         let is_newer = |known: &String| {
             known_peers.advertised_addrs.contains_key(&id) || addrs.planned_peer_addr.as_ref() == Some(known)
@@ -225,10 +236,8 @@ impl PeerIdentity {
         let from = number(metadata, FROM_HEADER)?;
         self.check_sender(from, metadata).map_err(|refused| {
             let mut status = refusal(&refused);
-            if matches!(
-                refused,
-                PeerError::OtherIncarnation { .. } | PeerError::Superseded { .. }
-            ) {
+            // A superseded sender compares the records itself, because this member may be the copy.
+            if matches!(refused, PeerError::OtherIncarnation { .. }) {
                 status
                     .metadata_mut()
                     .insert(REFUSED, MetadataValue::from_static("directory"));
@@ -261,8 +270,8 @@ impl PeerIdentity {
         self.peers.check(from, value(FROM_INCARNATION), value(FROM_START))
     }
 
-    /// Stops the process if a peer rejected its data directory, because it was wiped or a later copy of it is
-    /// in use. Otherwise acknowledged entries could be lost.
+    /// Stops the process if a peer rejected its data directory, because it was wiped. Otherwise acknowledged
+    /// entries could be lost. Members of 0.3.0 also reject a superseded start in this way.
     pub(crate) fn stop_if_refused(&self, status: &Status) {
         if status.code() != Code::FailedPrecondition || status.metadata().get(REFUSED).is_none() {
             return;

@@ -31,7 +31,8 @@ pub async fn connect(
     member: &MemberInfo,
 ) -> Result<MemberClient, String> {
     let endpoint = Endpoint::from_shared(format!("http://{}", member.node.peer_addr));
-    let connecting = dialer.connect(endpoint.map_err(|error| error.to_string())?);
+    let endpoint = endpoint.map_err(|error| error.to_string())?;
+    let connecting = dialer.connect(endpoint.connect_timeout(raft.timing().attempt_timeout()));
     let channel = connecting.await.map_err(|error| {
         let error = anyhow::Error::new(error);
         format!(

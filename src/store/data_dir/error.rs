@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 
 use thiserror::Error;
 
-/// The next step for a node that lost its data, for error messages.
-pub const REPLACE_NODE: &str = "replace the node: `kvctl member remove NAME`, then `kvctl member add NEWNAME \
+/// The next step for a node that lost its data, for error messages. Its directory may be the last copy.
+pub const REPLACE_NODE: &str = "keep the data directory until `kvctl status` shows a healthy majority \
+    without this member. Then replace the node: `kvctl member remove NAME`, then `kvctl member add NEWNAME \
     --peer-addr HOST:PORT --client-addr HOST:PORT`, then start it with an empty --data-dir, --name NEWNAME \
     and --join PEER_ADDRESS. If no other member has the data, restore a backup, or try \
     `kvd recover DATA_DIR`";
@@ -69,7 +70,8 @@ pub enum DataDirError {
     },
     /// The directory contains data, but no identity.
     #[error(
-        "{} contains {found}, but no IDENTITY. Next: choose an empty --data-dir, or {REPLACE_NODE}",
+        "{} contains {found}, but no IDENTITY. Next: for a new node, choose an empty --data-dir. For a \
+         member, {REPLACE_NODE}",
         dir.display()
     )]
     Missing {
@@ -107,8 +109,8 @@ pub enum DataDirError {
     /// The directory has run under the name etcd, and its file `member` is gone.
     #[error(
         "{0}/member was deleted, which erases a member of etcd, but Nezha has its data in other files; \
-         nothing was changed. Next: to erase this member, run `cd {0} && {ERASE}`; to keep its data, run \
-         `rm -df {0}/member && touch {0}/member`",
+         nothing was changed. Next: to keep its data, run `rm -df {0}/member && touch {0}/member`; to erase \
+         this member when `kvctl status` shows a healthy majority without it, run `cd {0} && {ERASE}`",
         dir.display()
     )]
     Erased {
@@ -118,8 +120,8 @@ pub enum DataDirError {
     /// A member of etcd has called soon after this member had formed an empty cluster alone.
     #[error(
         "this member has formed a new, empty cluster, but the etcd at {urls} has it as a member, and may \
-         have the data. Next: run `cd {0} && {ERASE} member`, and see docs/migration.md; to keep the new \
-         cluster, remove this member from etcd, and delete {0}/ETCD",
+         have the data. Next: if that etcd has a healthy majority, run `cd {0} && {ERASE} member`, and see \
+         docs/migration.md; to keep the new cluster, remove this member from etcd, and delete {0}/ETCD",
         dir.display()
     )]
     CalledByEtcd {
@@ -139,7 +141,7 @@ pub enum DataDirError {
     },
     /// A restore was interrupted, or has failed.
     #[error(
-        "the restore into {} is incomplete. Next: start kvd with --restore-from, or delete the directory",
+        "the restore into {} is incomplete. Next: start kvd with --restore-from, or use another --data-dir",
         dir.display()
     )]
     Restoring {

@@ -93,7 +93,8 @@ pub enum PeerError {
     /// A later start of the same data directory is recorded: two processes use copies of it.
     #[error(
         "message from start {got} of member {id}, but start {known} is recorded: two processes use copies \
-         of its data directory. Next: stop one of them, and replace the member if the copy is older"
+         of its data directory. Next: stop the copy, keep both directories, and see \
+         docs/operating/recovery.md"
     )]
     Superseded {
         /// Its id.

@@ -58,7 +58,12 @@ fn an_older_copy_is_refused_as_often_as_it_is_started() {
             cluster.nodes[2].start();
             let (code, log) = cluster.nodes[2].ends();
             assert_eq!(code, REFUSED, "{log}");
-            for part in ["older copy", "kvctl member remove n3", "kvctl member add"] {
+            for part in [
+                "older copy",
+                "healthy majority",
+                "kvctl member remove n3",
+                "kvctl member add",
+            ] {
                 assert!(log.contains(part), "{part} is missing in:\n{log}");
             }
         }
@@ -99,6 +104,54 @@ fn a_copy_of_a_running_member_is_refused() {
         // The leader must not have retried in a loop.
         let lines = std::fs::read_to_string(&cluster.nodes[leader].log).unwrap();
         assert!(lines.lines().count() < 200, "{lines}");
+    });
+}
+
+/// Regression: the others recorded the start of the copy, and refused the original from then on.
+#[test]
+fn a_copy_cannot_end_the_original() {
+    let mut cluster = Cluster::new(3).plaintext().start_and_serve();
+    let clone = cluster.describe_joiner();
+    let [.., original, second] = &mut cluster.nodes[..] else {
+        unreachable!()
+    };
+    original.stop();
+    second.dir = copy(&original.dir);
+    second.name.clone_from(&original.name);
+    second.tls.clear();
+    second.origin = vec![format!("--advertise-peer={}", original.peer)];
+    let records = std::fs::read(second.dir.join("PEERS")).unwrap();
+    // The copy waits while the original is down, because the others cannot call it.
+    second.start();
+    block_on(async {
+        let conn = second.conn();
+        retry("the status of the copy", || conn.status()).await;
+    });
+    original.start();
+    let (code, log) = second.ends();
+    assert_eq!(code, REFUSED, "{log}");
+    assert_eq!(std::fs::read(second.dir.join("PEERS")).unwrap(), records);
+
+    // A copy that has the latest start, with the address of the original and with its own.
+    block_on(async { original.conn().put_surely("a", "1").await });
+    original.process().signal(Signal::STOP);
+    second.dir = copy_to(&original.dir, "running");
+    original.process().signal(Signal::CONT);
+    for addr in [original.peer.clone(), second.peer.clone()] {
+        second.origin = vec![format!("--advertise-peer={addr}")];
+        second.start();
+        let (code, log) = second.ends();
+        assert_eq!(code, REFUSED, "{log}");
+    }
+    original.stop();
+
+    // The member can still move.
+    second.dir.clone_from(&original.dir);
+    second.start();
+    cluster.nodes[0].kill();
+    block_on(async {
+        cluster.nodes[clone].conn().put_surely("b", "2").await;
+        assert_eq!(value(&cluster, clone, "a").await.as_deref(), Some("1"));
     });
 }
 

@@ -5,57 +5,44 @@
 
 use std::time::Duration;
 
-use futures::future::join_all;
-use nezha_api::errors::{ApiError, Reason};
+use nezha_api::errors::{ApiError, Reason, describe_status, is_connection_refused};
 use nezha_api::peer::join_service_client::JoinServiceClient;
-use nezha_api::peer::{JoinRequest, JoinResponse};
+use nezha_api::peer::{IdentifyRequest, IdentifyResponse, JoinRequest, JoinResponse};
+use nezha_raft::Timing;
 use nezha_store::data_dir::{DataDir, Identity};
-use nezha_transport::Dialer;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Status};
 
-use super::discovery::{Peer, WAIT_LOG_INTERVAL, configured_peers, connect, identify};
+use super::calls::PeerCaller;
+use super::discovery::{Peer, WAIT_LOG_INTERVAL, addrs_of, configured_peers};
 use super::formation::{Formation, NewNode, Obstacle};
 use super::{BootstrapError, Established, configured_hash, create_identity, request, stated_others};
 use crate::config::{Bootstrap, Config};
 use crate::membership::cluster_size::ClusterSize;
 use crate::node_state::Phase;
 
-/// Timeout of a request to join, for which the leader changes the membership up to twice.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay between two attempts to create or join the cluster.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Attempts to ask for a removal while no other member responds. Each one waits up to three seconds.
-const REMOVAL_CHECK_ATTEMPTS: usize = 5;
+const RETRY_DELAY: Duration = Timing::DISCOVERY_INTERVAL.saturating_mul(2);
 
 /// Returns whether another member reports that the removal of `identity` is committed. Asks the configured
 /// members, and logs a warning for each one that belongs to another cluster.
-pub async fn was_removed(dialer: &Dialer, config: &Config, identity: &Identity) -> bool {
+pub async fn was_removed(caller: &PeerCaller, config: &Config, identity: &Identity) -> bool {
     let peers = configured_peers(config);
-    let mut responses = Vec::new();
-    // A short stall of this process or of the network makes all requests time out.
-    for _ in 0..REMOVAL_CHECK_ATTEMPTS {
-        let requests = peers
-            .iter()
-            .map(|peer| identify(dialer, &peer.addr, request(identity)));
-        responses = join_all(requests).await;
-        if responses.iter().any(Result::is_ok) {
-            break;
-        }
-    }
+    // Members that start together refuse each other here, because they open their ports afterwards.
+    let is_decisive =
+        |response: &Result<_, Status>| response.as_ref().err().is_none_or(is_connection_refused);
+    let responses = caller
+        .identify_each(&addrs_of(&peers), &request(identity), is_decisive)
+        .await;
     let mut is_removed = false;
-    for other in responses
-        .into_iter()
-        .flatten()
-        .filter(|other| other.response.node_id != 0)
-    {
-        if other.response.cluster_id == identity.cluster_id {
-            is_removed |= other.response.removed;
+    for other in responses.into_iter().flatten().filter(|other| other.node_id != 0) {
+        if other.cluster_id == identity.cluster_id {
+            is_removed |= other.removed;
         } else {
             tracing::warn!(
-                member = other.response.name,
-                "member belongs to another cluster than this data directory; after a recovery or a new \
-                 installation, delete the directory of the older cluster"
+                member = other.name,
+                "member belongs to another cluster than this data directory; keep both directories until \
+                 `kvctl status` shows a healthy majority with the right data, then move the other one away"
             );
         }
     }
@@ -70,7 +57,7 @@ pub async fn was_removed(dialer: &Dialer, config: &Config, identity: &Identity) 
 ///
 /// Errors: writing the directory failed.
 pub async fn establish(
-    dialer: &Dialer,
+    caller: &PeerCaller,
     config: &Config,
     size: Option<&ClusterSize>,
     data: &DataDir,
@@ -82,7 +69,7 @@ pub async fn establish(
         Bootstrap::InitialCluster(members) if removed.is_none() => &members[..],
         _ => &[],
     };
-    let formation = Formation::new(dialer, config, initial, node);
+    let formation = Formation::new(caller, config, initial, node);
     let mut request = JoinRequest {
         cluster_id: removed.map_or(0, |removed| removed.cluster_id),
         has_data: removed.is_some(),
@@ -98,7 +85,7 @@ pub async fn establish(
         let mut peers = configured_peers(config);
         let is_complete = scalable_peers(config, size).await.map(|more| peers.extend(more));
         if request.has_data && request.cluster_id == 0 {
-            request.cluster_id = recorded_cluster(dialer, data, &peers).await.unwrap_or(0);
+            request.cluster_id = recorded_cluster(caller, data, &peers).await.unwrap_or(0);
         }
         let formed = match &formation {
             Some(formation) => Some(formation.attempt(&peers).await),
@@ -117,12 +104,12 @@ pub async fn establish(
                 format!("cannot determine whether the cluster exists: {problem}")
             }
             (formed, _) => {
-                // The caller may be the only way to the leader.
-                let caller = node
+                // The member that has called this node may be the only way to the leader.
+                let member = node
                     .caller_addr()
                     .filter(|addr| peers.iter().all(|peer| peer.addr != *addr));
-                peers.extend(caller.map(|addr| Peer { name: None, addr }));
-                match (send_to_leader(dialer, &peers, &request).await, formed) {
+                peers.extend(member.map(|addr| Peer { name: None, addr }));
+                match (send_to_leader(caller, &peers, &request).await, formed) {
                     (Ok(joined), _) => break joined,
                     (Err(reason), Some(Err(Obstacle::Exists(cause) | Obstacle::OtherCluster(cause)))) => {
                         format!("{cause}. Joining failed: {reason}")
@@ -166,17 +153,17 @@ pub async fn establish(
 
 /// Returns the cluster of a directory whose IDENTITY is corrupt: that of a peer whose incarnation it has
 /// recorded. An incarnation never changes its cluster.
-async fn recorded_cluster(dialer: &Dialer, data: &DataDir, peers: &[Peer]) -> Option<u64> {
+async fn recorded_cluster(caller: &PeerCaller, data: &DataDir, peers: &[Peer]) -> Option<u64> {
     let records = data.peers().ok()?;
-    let requests = peers
-        .iter()
-        .map(|peer| identify(dialer, &peer.addr, Default::default()));
-    let mut others = join_all(requests)
-        .await
-        .into_iter()
-        .flatten()
-        .map(|other| other.response);
-    let recorded = others.find(|other| records.known(other.node_id) == Some(other.incarnation))?;
+    let is_recorded = |response: &Result<IdentifyResponse, Status>| {
+        response
+            .as_ref()
+            .is_ok_and(|other| records.known(other.node_id) == Some(other.incarnation))
+    };
+    let responses = caller
+        .identify_each(&addrs_of(peers), &IdentifyRequest::default(), is_recorded)
+        .await;
+    let recorded = responses.into_iter().find(is_recorded)?.ok()?;
     Some(recorded.cluster_id)
 }
 
@@ -197,21 +184,31 @@ async fn scalable_peers(config: &Config, size: Option<&ClusterSize>) -> Result<V
 
 /// Sends `request` to `peers`, until one of them returns the decision of the leader.
 async fn send_to_leader(
-    dialer: &Dialer,
+    caller: &PeerCaller,
     peers: &[Peer],
     request: &JoinRequest,
 ) -> Result<JoinResponse, String> {
+    // A second request would replace the member that the first one has added. So the requests cannot overlap,
+    // and none goes to a silent node.
+    let is_member =
+        |response: &Result<IdentifyResponse, Status>| response.as_ref().is_ok_and(|other| other.node_id != 0);
+    let responses = caller
+        .identify_each(&addrs_of(peers), &IdentifyRequest::default(), is_member)
+        .await;
     let mut problems = Vec::new();
-    for Peer { addr, .. } in peers {
-        let status = match send(dialer, addr, request.clone()).await {
-            Ok(joined) => return Ok(joined),
+    for (Peer { addr, .. }, response) in peers.iter().zip(responses) {
+        let status = match response {
+            Ok(_) => match send(caller, addr, request.clone()).await {
+                Ok(joined) => return Ok(joined),
+                Err(status) => status,
+            },
             Err(status) => status,
         };
         match ApiError::from_status(&status).reason {
             Some(Reason::InvalidState | Reason::InvalidRequest | Reason::MemberExists) => {
                 return Err(status.message().to_owned());
             }
-            _ => problems.push(format!("{addr}: {}", status.message())),
+            _ => problems.push(format!("{addr}: {}", describe_status(&status))),
         }
     }
     Err(format!(
@@ -221,10 +218,9 @@ async fn send_to_leader(
     ))
 }
 
-async fn send(dialer: &Dialer, addr: &str, request: JoinRequest) -> Result<JoinResponse, Status> {
-    let channel = connect(dialer, addr, JOIN_TIMEOUT).await;
+async fn send(caller: &PeerCaller, addr: &str, request: JoinRequest) -> Result<JoinResponse, Status> {
     let mut request = Request::new(request);
-    request.set_timeout(JOIN_TIMEOUT);
-    let mut client = JoinServiceClient::new(channel.map_err(Status::unavailable)?);
+    request.set_timeout(caller.timing.change_timeout());
+    let mut client = JoinServiceClient::new(caller.connect(addr).await?);
     Ok(client.join(request).await?.into_inner())
 }

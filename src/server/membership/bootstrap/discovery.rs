@@ -3,27 +3,26 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use nezha_api::peer::peer_service_client::PeerServiceClient;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
+use nezha_api::errors::describe_status;
 use nezha_api::peer::{IdentifyRequest, IdentifyResponse};
 use nezha_api::v1::cluster_service_client::ClusterServiceClient;
 use nezha_api::v1::{Member, MemberListRequest};
-use nezha_transport::Dialer;
+use nezha_raft::Timing;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
-use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Status};
+use tokio::time::{Instant, sleep, sleep_until};
+use tonic::Code;
 
 use super::BootstrapError;
+use super::calls::PeerCaller;
 use crate::config::{Bootstrap, Config, InitialMember};
 
-/// Interval at which a member calls the members that have not recorded its start, or with which it has lost
-/// contact.
-pub(super) const CALL_INTERVAL: Duration = Duration::from_millis(200);
-/// Timeouts of a connection and of a request.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay before a retry.
-pub(super) const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// After this many intervals, a member calls all others, also to ask whether it was removed: the leader sends
+/// nothing to a removed member.
+pub(super) const CHECK_ALL_TICKS: u64 = 25;
+/// Delay before a starting node repeats a call.
+pub(super) const RETRY_DELAY: Duration = Timing::DISCOVERY_INTERVAL.checked_div(2).expect("2 is not 0");
 /// Interval between log messages while waiting.
 pub(super) const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -56,6 +55,11 @@ pub(super) fn configured_peers(config: &Config) -> Vec<Peer> {
     }
 }
 
+/// Returns the peer addresses of `peers`.
+pub(super) fn addrs_of(peers: &[Peer]) -> Vec<&str> {
+    peers.iter().map(|peer| peer.addr.as_str()).collect()
+}
+
 /// The response of another node to an Identify request.
 #[derive(Debug, Clone)]
 pub struct IdentifiedPeer {
@@ -71,7 +75,7 @@ pub struct IdentifiedPeer {
 /// Responses of another member or cluster do not count, and are no error: an address may lead to another
 /// process for some seconds.
 pub(super) async fn identify_all(
-    dialer: &Dialer,
+    caller: &PeerCaller,
     members: impl Iterator<Item = (&str, &str)>,
     request: &IdentifyRequest,
     needed: usize,
@@ -90,10 +94,16 @@ pub(super) async fn identify_all(
     let mut responses: Vec<IdentifiedPeer> = Vec::new();
     let mut requests = JoinSet::new();
     let send = |requests: &mut JoinSet<_>, addr: String, delay: Duration| {
-        let (dialer, request) = (dialer.clone(), request.clone());
+        let (caller, request) = (caller.clone(), request.clone());
         requests.spawn(async move {
             sleep(delay).await;
-            let identified = identify(&dialer, &addr, request).await;
+            let identified = match caller.identify(&addr, &request).await {
+                Ok(response) => Ok(IdentifiedPeer {
+                    addr: addr.clone(),
+                    response,
+                }),
+                Err(status) => Err(describe_status(&status)),
+            };
             (addr, identified)
         });
     };
@@ -129,85 +139,84 @@ pub(super) async fn identify_all(
 /// Finds this node in the member list of a running cluster, and returns the cluster id, this member and all
 /// members. Waits until the cluster has a leader.
 pub(super) async fn find_member(
-    dialer: &Dialer,
+    caller: &PeerCaller,
     config: &Config,
     endpoints: &[String],
 ) -> Result<(u64, Member, Vec<Member>), BootstrapError> {
-    let mut logged = Instant::now();
-    loop {
-        let mut problem = String::new();
-        for endpoint in endpoints {
-            match list_members(dialer, endpoint).await {
-                Ok((cluster_id, members)) => {
-                    let named = members.iter().find(|member| member.name == config.name);
-                    let mut unstarted = members.iter().filter(|member| member.is_unstarted());
-                    let added = unstarted.find(|member| member.peer_endpoint == config.advertise_peer);
-                    if named.is_some() && added.is_some() {
-                        return Err(BootstrapError::NameInUse(config.name.clone()));
-                    }
-                    if let Some(me) = named.or(added) {
-                        return Ok((cluster_id, me.clone(), members));
-                    }
-                    // A majority has confirmed this list, so that a retry would not help.
-                    return Err(BootstrapError::NotAdded {
-                        name: config.name.clone(),
-                        known: members
-                            .iter()
-                            .map(|m| format!("{} ({})", m.name, m.peer_endpoint))
-                            .collect::<Vec<_>>()
-                            .join(", "),
-                        peer: config.advertise_peer.clone(),
-                        client: config.advertise_client.clone(),
-                        options: if config.read_replica {
-                            " --read-replica"
-                        } else {
-                            ""
-                        },
-                    });
-                }
-                Err(reason) => problem = format!("{endpoint}: {reason}"),
-            }
-        }
-        if logged.elapsed() > WAIT_LOG_INTERVAL {
-            logged = Instant::now();
-            tracing::warn!(
-                problem,
-                "waiting for the member list of the cluster: this node has no data. If all members have \
-                 lost their data, restore a backup (--restore-from). If they run etcd, see docs/migration.md"
-            );
-        }
-        sleep(RETRY_DELAY * 3).await;
+    let (cluster_id, members) = wait_for_members(caller, endpoints).await;
+    let named = members.iter().find(|member| member.name == config.name);
+    let mut unstarted = members.iter().filter(|member| member.is_unstarted());
+    let added = unstarted.find(|member| member.peer_endpoint == config.advertise_peer);
+    if named.is_some() && added.is_some() {
+        return Err(BootstrapError::NameInUse(config.name.clone()));
     }
-}
-
-/// Sends one Identify request to the peer port at `addr`. Waits at most three seconds. Errors: why it failed.
-pub async fn identify(
-    dialer: &Dialer,
-    addr: &str,
-    request: IdentifyRequest,
-) -> Result<IdentifiedPeer, String> {
-    let response = peer(dialer, addr).await?.identify(request).await;
-    Ok(IdentifiedPeer {
-        addr: addr.to_owned(),
-        response: response
-            .map_err(|status| reason(&status, "not a peer port"))?
-            .into_inner(),
+    if let Some(me) = named.or(added) {
+        return Ok((cluster_id, me.clone(), members));
+    }
+    // A majority has confirmed this list, so that a retry would not help.
+    Err(BootstrapError::NotAdded {
+        name: config.name.clone(),
+        known: members
+            .iter()
+            .map(|m| format!("{} ({})", m.name, m.peer_endpoint))
+            .collect::<Vec<_>>()
+            .join(", "),
+        peer: config.advertise_peer.clone(),
+        client: config.advertise_client.clone(),
+        options: if config.read_replica {
+            " --read-replica"
+        } else {
+            ""
+        },
     })
 }
 
-/// Returns a client of the peer port at `addr`.
-pub(super) async fn peer(dialer: &Dialer, addr: &str) -> Result<PeerServiceClient<Channel>, String> {
-    Ok(PeerServiceClient::new(
-        connect(dialer, addr, REQUEST_TIMEOUT).await?,
-    ))
+/// Returns the cluster id and the members from the first of `endpoints` that has a leader.
+async fn wait_for_members(caller: &PeerCaller, endpoints: &[String]) -> (u64, Vec<Member>) {
+    let list = |endpoint: String, delay| async move {
+        sleep(delay).await;
+        (list_members(caller, &endpoint).await, endpoint)
+    };
+    let mut calls = FuturesUnordered::new();
+    for endpoint in endpoints {
+        calls.push(list(endpoint.clone(), Duration::ZERO));
+    }
+    let (mut logged, mut problem) = (Instant::now(), "no response".to_owned());
+    loop {
+        tokio::select! {
+            biased;
+            () = sleep_until(logged + WAIT_LOG_INTERVAL) => {
+                logged = Instant::now();
+                tracing::warn!(
+                    problem,
+                    "waiting for the member list of the cluster: this node has no data. If all members have \
+                     lost their data, restore a backup (--restore-from). If they run etcd, see \
+                     docs/migration.md"
+                );
+            }
+            Some((listed, endpoint)) = calls.next() => match listed {
+                Ok(listed) => return listed,
+                Err(reason) => {
+                    problem = format!("{endpoint}: {reason}");
+                    calls.push(list(endpoint, Timing::DISCOVERY_INTERVAL));
+                }
+            },
+        }
+    }
 }
 
-async fn list_members(dialer: &Dialer, endpoint: &str) -> Result<(u64, Vec<Member>), String> {
-    let response = ClusterServiceClient::new(connect(dialer, endpoint, REQUEST_TIMEOUT).await?)
-        .member_list(MemberListRequest { local: false })
-        .await;
-    let hint = "not a port of kvd; set --join to the --listen-peer address of a member";
-    let response = response.map_err(|status| reason(&status, hint))?.into_inner();
+async fn list_members(caller: &PeerCaller, endpoint: &str) -> Result<(u64, Vec<Member>), String> {
+    let list = |channel| async move {
+        let request = MemberListRequest { local: false };
+        ClusterServiceClient::new(channel).member_list(request).await
+    };
+    let response = match caller.call(endpoint, list).await {
+        Ok(response) => response.into_inner(),
+        Err(status) if status.code() == Code::Unimplemented => {
+            return Err("not a port of kvd; set --join to the --listen-peer address of a member".to_owned());
+        }
+        Err(status) => return Err(describe_status(&status)),
+    };
     let cluster_id = response
         .header
         .map(|header| header.cluster_id)
@@ -216,30 +225,4 @@ async fn list_members(dialer: &Dialer, endpoint: &str) -> Result<(u64, Vec<Membe
         cluster_id.ok_or("the response contains no cluster id")?,
         response.members,
     ))
-}
-
-/// Returns why a call failed; `wrong_port` if the server does not implement it.
-fn reason(status: &Status, wrong_port: &str) -> String {
-    match status.code() {
-        Code::Unimplemented => wrong_port.to_owned(),
-        _ => status.message().to_owned(),
-    }
-}
-
-/// Connects to `addr`. Each request on the channel fails after `timeout`.
-pub(super) async fn connect(dialer: &Dialer, addr: &str, timeout: Duration) -> Result<Channel, String> {
-    let endpoint = Endpoint::from_shared(format!("http://{addr}")).map_err(|e| e.to_string())?;
-    let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(timeout);
-    dialer
-        .connect(endpoint)
-        .await
-        .map_err(|e| format!("{e}: {}", root_cause(&e)))
-}
-
-fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut cause = error;
-    while let Some(deeper) = cause.source() {
-        cause = deeper;
-    }
-    cause.to_string()
 }

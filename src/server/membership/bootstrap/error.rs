@@ -55,12 +55,26 @@ pub enum BootstrapError {
         /// Name of the member with the later record.
         by: String,
     },
+    /// Another process runs with the same identity.
+    #[error(
+        "{name} already runs at {addr}, with another copy of {dir}; this start was refused. Next: start \
+         copies only in a separate network. To move the member, stop it first, and then copy its data \
+         directory again"
+    )]
+    AlreadyRunning {
+        /// Name of this member.
+        name: String,
+        /// The data directory.
+        dir: String,
+        /// Peer address of the other process.
+        addr: String,
+    },
     /// The cluster has removed this member.
     #[error(
-        "{name} was removed from the cluster. Next: with --auto-membership, start kvd again to rejoin. \
-         Otherwise delete its data directory; to add this machine again, `kvctl member add NEWNAME \
-         --peer-addr HOST:PORT --client-addr HOST:PORT`, then start kvd with --name NEWNAME, --join \
-         PEER_ADDRESS and an empty --data-dir"
+        "{name} was removed from the cluster. Next: keep its data directory until `kvctl status` shows a \
+         healthy majority. Then, with --auto-membership, start kvd again to rejoin. Otherwise, to add this \
+         machine again, `kvctl member add NEWNAME --peer-addr HOST:PORT --client-addr HOST:PORT`, then start \
+         kvd with --name NEWNAME, --join PEER_ADDRESS and an empty --data-dir"
     )]
     Removed {
         /// Name of this member.
@@ -151,8 +165,10 @@ pub enum BootstrapError {
 /// The next step for a node that lost its data.
 fn next_commands(name: &str) -> String {
     format!(
-        "Next: `kvctl member remove {name}`, then `kvctl member add NEWNAME --peer-addr HOST:PORT \
-         --client-addr HOST:PORT`, then start kvd with --name NEWNAME, --join PEER_ADDRESS and an empty \
-         --data-dir"
+        "Next: use the latest data directory of {name}, if it exists. Otherwise keep all data until `kvctl \
+         status` shows a healthy majority without {name}. Then run `kvctl member remove {name}`, then `kvctl \
+         member add NEWNAME --peer-addr HOST:PORT --client-addr HOST:PORT`, then start kvd with --name \
+         NEWNAME, --join PEER_ADDRESS and an empty --data-dir. Without a majority, see \
+         docs/operating/recovery.md"
     )
 }

@@ -8,28 +8,26 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use futures::future::join_all;
+use nezha_api::errors::describe_status;
 use nezha_api::peer::{IdentifyRequest, IdentifyResponse, KnownMember};
-use nezha_raft::NodeId;
+use nezha_raft::{NodeId, Timing};
 use nezha_store::data_dir::Identity;
-use nezha_transport::Dialer;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::BootstrapError;
-use super::discovery::{CALL_INTERVAL, Peer, WAIT_LOG_INTERVAL, configured_peers, identify};
+use super::calls::PeerCaller;
+use super::discovery::{Peer, WAIT_LOG_INTERVAL, addrs_of, configured_peers};
 use crate::config::{Bootstrap, Config, InitialClusterState, InitialMember};
 use crate::membership::kubernetes;
 use crate::node_state::{Phase, StartPhase};
 
 /// Time for which all initial members must be up and empty. Members that have lost contact with them call in
 /// this time.
-const QUIET_PERIOD: Duration = CALL_INTERVAL.saturating_mul(2);
+const QUIET_PERIOD: Duration = Timing::DISCOVERY_INTERVAL.saturating_mul(2);
 /// The same for the only initial member under the name etcd. It has no peers to ask, so only a call reveals a
 /// cluster of etcd. The time allows for a lost connection attempt and a slow TLS handshake.
 const ETCD_QUIET_PERIOD: Duration = Duration::from_secs(3);
-/// Time for which a call prevents a new cluster, if the caller may have another token.
-const CALL_LIFETIME: Duration = Duration::from_secs(10);
 
 /// Returns the part of a cluster id that the configuration determines: FNV-1a over the members, sorted by
 /// name, and the token.
@@ -90,7 +88,7 @@ impl MemberCall {
         };
         Some(MemberCall {
             addr: known.caller_addr,
-            until: (!is_own_cluster).then(|| Instant::now() + CALL_LIFETIME),
+            until: (!is_own_cluster).then(|| Instant::now() + config.timing().attempt_timeout()),
         })
     }
 
@@ -180,7 +178,7 @@ impl Obstacle {
 
 /// An attempt of a node to become an initial member.
 pub(super) struct Formation<'a> {
-    dialer: &'a Dialer,
+    peer_caller: &'a PeerCaller,
     config: &'a Config,
     members: &'a [InitialMember],
     node: &'a NewNode,
@@ -190,14 +188,14 @@ pub(super) struct Formation<'a> {
 impl<'a> Formation<'a> {
     /// Returns `None` if this node is not one of `members`.
     pub(super) fn new(
-        dialer: &'a Dialer,
+        peer_caller: &'a PeerCaller,
         config: &'a Config,
         members: &'a [InitialMember],
         node: &'a NewNode,
     ) -> Option<Self> {
         let position = members.iter().position(|member| member.name == config.name)?;
         Some(Self {
-            dialer,
+            peer_caller,
             config,
             members,
             node,
@@ -207,13 +205,16 @@ impl<'a> Formation<'a> {
 
     /// Asks `peers`, which include the other initial members, and returns the identity of this node.
     pub(super) async fn attempt(&self, peers: &[Peer]) -> Result<Identity, Obstacle> {
+        let started = Instant::now();
         let mut cluster_id = self.find_cluster_id(peers).await?;
+        // The call of a member with data probably takes as long as those of this node.
+        let call_time = started.elapsed();
         if cluster_id.is_none() {
             self.check_may_create().await?;
             if self.config.etcd.is_enabled && peers.is_empty() {
                 sleep(ETCD_QUIET_PERIOD).await;
             } else {
-                sleep(QUIET_PERIOD).await;
+                sleep(QUIET_PERIOD + call_time).await;
             }
             cluster_id = self.find_cluster_id(peers).await?;
         }
@@ -280,13 +281,19 @@ impl<'a> Formation<'a> {
             incarnation: self.node.incarnation,
             ..IdentifyRequest::default()
         };
-        let requests = peers
-            .iter()
-            .map(|peer| identify(self.dialer, &peer.addr, request.clone()));
+        let is_obstacle = |response: &Result<IdentifyResponse, _>| {
+            response
+                .as_ref()
+                .is_ok_and(|other| self.check_response("", other).is_err())
+        };
+        let responses = self
+            .peer_caller
+            .identify_each(&addrs_of(peers), &request, is_obstacle)
+            .await;
         let (mut cluster_ids, mut exists, mut undecided) = (BTreeSet::new(), None, None);
-        for (Peer { name, addr }, response) in peers.iter().zip(join_all(requests).await) {
+        for (Peer { name, addr }, response) in peers.iter().zip(responses) {
             let name = name.as_deref().unwrap_or_default();
-            match response.map(|identified| identified.response) {
+            match response.map_err(|status| describe_status(&status)) {
                 Err(reason) => undecided = Some(format!("{name} does not respond at {addr}: {reason}")),
                 // Not final, because the name may still lead to the previous address of the member.
                 Ok(other) if other.name != name => {

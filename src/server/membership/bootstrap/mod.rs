@@ -8,12 +8,17 @@
 //!
 //! A member must not run with an older copy of its data directory either: see [`announce`].
 
+mod addresses;
 pub mod announce;
 pub mod auto_join;
+mod calls;
+mod copies;
 mod discovery;
 mod error;
 pub mod etcd_calls;
 mod formation;
+mod handshake;
+mod keyed_tasks;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,13 +27,13 @@ use nezha_api::v1::Member;
 use nezha_raft::{MemberAddrs, NodeId};
 use nezha_store::data_dir::{DataDir, Identity, Peers};
 use nezha_store::index::feature_level;
-use nezha_transport::Dialer;
 use tokio::time::{Instant, sleep};
 
 use crate::config::{Bootstrap, Config, InitialMember};
 use crate::node_state::Phase;
 
-pub use discovery::identify;
+pub use calls::PeerCaller;
+pub use copies::CopyGuard;
 use discovery::{
     IdentifiedPeer, RETRY_DELAY, WAIT_LOG_INTERVAL, configured_peers, find_member, identify_all,
     other_members,
@@ -78,16 +83,16 @@ pub fn existing_identity(config: &Config, data: &DataDir) -> Result<Option<Ident
 ///
 /// Errors: the cluster knows this node with another incarnation, or not at all.
 pub async fn establish(
-    dialer: &Dialer,
+    caller: &PeerCaller,
     config: &Config,
     data: &DataDir,
     node: &NewNode,
 ) -> Result<Established, BootstrapError> {
     let (identity, others) = match &config.bootstrap {
-        Bootstrap::InitialCluster(members) => form(dialer, config, members, node).await?,
+        Bootstrap::InitialCluster(members) => form(caller, config, members, node).await?,
         Bootstrap::Join(endpoints) => {
             node.phase.set(Phase::Joining);
-            join(dialer, config, endpoints, node.incarnation).await?
+            join(caller, config, endpoints, node.incarnation).await?
         }
         Bootstrap::None => return Err(no_cluster(config)),
     };
@@ -125,11 +130,11 @@ fn create_identity(
 /// the latter case, waits for the cluster without a limit.
 ///
 /// Errors: the configuration names no cluster, or the cluster does not know this node.
-pub async fn others(dialer: &Dialer, config: &Config) -> Result<Vec<String>, BootstrapError> {
+pub async fn others(caller: &PeerCaller, config: &Config) -> Result<Vec<String>, BootstrapError> {
     match &config.bootstrap {
         Bootstrap::InitialCluster(members) => Ok(stated_others(config, members)),
         Bootstrap::Join(endpoints) => {
-            let (_, me, members) = find_member(dialer, config, endpoints).await?;
+            let (_, me, members) = find_member(caller, config, endpoints).await?;
             Ok(join_peer_addrs(&me, members))
         }
         Bootstrap::None => Err(no_cluster(config)),
@@ -173,12 +178,12 @@ fn no_cluster(config: &Config) -> BootstrapError {
 
 /// Creates the identity of an initial member.
 async fn form(
-    dialer: &Dialer,
+    caller: &PeerCaller,
     config: &Config,
     members: &[InitialMember],
     node: &NewNode,
 ) -> Result<(Identity, Vec<String>), BootstrapError> {
-    let formation = Formation::new(dialer, config, members, node).ok_or_else(|| no_cluster(config))?;
+    let formation = Formation::new(caller, config, members, node).ok_or_else(|| no_cluster(config))?;
     let peers = configured_peers(config);
     let (mut logged, mut has_warned) = (Instant::now(), false);
     loop {
@@ -205,12 +210,12 @@ async fn form(
 
 /// Creates the identity of a member that was added to a running cluster.
 async fn join(
-    dialer: &Dialer,
+    caller: &PeerCaller,
     config: &Config,
     endpoints: &[String],
     incarnation: u64,
 ) -> Result<(Identity, Vec<String>), BootstrapError> {
-    let (cluster_id, me, members) = find_member(dialer, config, endpoints).await?;
+    let (cluster_id, me, members) = find_member(caller, config, endpoints).await?;
     for (what, option, added, stated) in [
         (
             "peer address",
@@ -257,7 +262,7 @@ async fn join(
     let others = members.iter().filter(|member| is_join_peer(&me, member));
     let needed = responses_needed(others.clone().count());
     let others = others.map(|member| (member.name.as_str(), member.peer_endpoint.as_str()));
-    for identified in identify_all(dialer, others, &request(&identity), needed).await {
+    for identified in identify_all(caller, others, &request(&identity), needed).await {
         check(&identity, &identified)?;
     }
     Ok((identity, join_peer_addrs(&me, members)))
@@ -268,7 +273,7 @@ async fn join(
 ///
 /// Errors: the cluster is already running, so this node has lost its log.
 pub async fn initial_members(
-    dialer: &Dialer,
+    caller: &PeerCaller,
     config: &Config,
     identity: &Identity,
 ) -> Result<Option<(BTreeMap<NodeId, MemberAddrs>, u32)>, BootstrapError> {
@@ -281,7 +286,7 @@ pub async fn initial_members(
     let mut identified = BTreeMap::new();
     let others =
         other_members(config, members).map(|member| (member.name.as_str(), member.peer_addr.as_str()));
-    for other in identify_all(dialer, others, &request(identity), members.len() - 1).await {
+    for other in identify_all(caller, others, &request(identity), members.len() - 1).await {
         check(identity, &other)?;
         if other.response.initialized {
             return Err(BootstrapError::LogLost {
