@@ -1,9 +1,11 @@
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 
+use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{WebPkiServerVerifier, verify_server_name};
+use rustls::client::{Resumption, WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
@@ -31,10 +33,32 @@ pub struct ConnectorOptions {
     pub insecure_skip_verify: bool,
 }
 
+/// The parsed files of a client.
+#[derive(Debug, Clone)]
+struct LoadedConfig {
+    files_hash: u64,
+    config: Arc<ClientConfig>,
+    /// Why a server may reject the client certificate. That is not an error yet: the server may trust the
+    /// certificate itself, or not ask for one.
+    rejection_cause: Option<String>,
+}
+
 impl ConnectorOptions {
-    /// Reads the files. Also returns why a server may reject the client certificate. That is not an error
-    /// yet: the server may trust the certificate itself, or not ask for one.
-    fn config(&self) -> Result<(ClientConfig, Option<String>), TlsError> {
+    /// Reads the files, and returns a hash of their contents.
+    fn files_hash(&self) -> Result<u64, TlsError> {
+        let own = self.client_cert.iter().flat_map(|(cert, key)| [cert, key]);
+        let trusted = self.trusted_ca_file.iter().chain(&self.crl_file);
+        let mut hasher = DefaultHasher::new();
+        for file in trusted.filter(|_| !self.insecure_skip_verify).chain(own) {
+            files::read(file)?.hash(&mut hasher);
+        }
+        Ok(hasher.finish())
+    }
+
+    /// Reads and parses the files.
+    fn load(&self) -> Result<LoadedConfig, TlsError> {
+        // The hash comes first, so that the next connection notices a file that changes in between.
+        let files_hash = self.files_hash()?;
         let builder =
             ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
         let builder = if self.insecure_skip_verify {
@@ -76,7 +100,13 @@ impl ConnectorOptions {
             None => builder.with_no_client_auth(),
         };
         config.alpn_protocols = vec![b"h2".to_vec()];
-        Ok((config, rejection_cause))
+        // A resumed session would skip the check of a certificate that may have been revoked.
+        config.resumption = Resumption::disabled();
+        Ok(LoadedConfig {
+            files_hash,
+            config: Arc::new(config),
+            rejection_cause,
+        })
     }
 }
 
@@ -91,15 +121,29 @@ static NATIVE_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
 #[derive(Debug, Clone)]
 pub struct TlsConnector {
     options: Arc<ConnectorOptions>,
+    loaded: Arc<Mutex<LoadedConfig>>,
     peer_port: Option<Arc<TlsAcceptor>>,
 }
 
 impl TlsConnector {
     /// Checks the files. Errors: a file is missing or invalid.
     pub fn new(options: ConnectorOptions) -> Result<Self, TlsError> {
-        options.config()?;
-        let (options, peer_port) = (Arc::new(options), None);
-        Ok(Self { options, peer_port })
+        Ok(Self {
+            loaded: Arc::new(Mutex::new(options.load()?)),
+            options: Arc::new(options),
+            peer_port: None,
+        })
+    }
+
+    /// Reads the files, and parses them only if they have changed: members connect every few seconds, and
+    /// the check of a private key is expensive. Blocks.
+    fn current_config(&self) -> Result<LoadedConfig, TlsError> {
+        let files_hash = self.options.files_hash()?;
+        let mut loaded = self.loaded.lock();
+        if loaded.files_hash != files_hash {
+            *loaded = self.options.load()?;
+        }
+        Ok(loaded.clone())
     }
 
     /// Closes each connection when `peer_port` no longer accepts the certificate of its server. A member has
@@ -115,13 +159,13 @@ impl TlsConnector {
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
         let watch = self.peer_port.as_deref().map(TlsAcceptor::watch_certificate);
-        let options = self.options.clone();
-        let loaded = tokio::task::spawn_blocking(move || options.config()).await;
-        let (config, rejection_cause) = loaded.map_err(io::Error::other)??;
-        let explain = |error| explain(error, rejection_cause.as_deref());
+        let this = self.clone();
+        let loading = tokio::task::spawn_blocking(move || this.current_config());
+        let loaded = loading.await.map_err(io::Error::other)??;
+        let explain = |error| explain(error, loaded.rejection_cause.as_deref());
         let host = host.trim_start_matches('[').trim_end_matches(']');
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+        let connector = tokio_rustls::TlsConnector::from(loaded.config.clone());
         let stream = connector.connect(name, stream).await.map_err(explain)?;
         let certificates = stream.get_ref().1.peer_certificates();
         if let Some(certificate) = certificates.and_then(<[_]>::first) {

@@ -106,7 +106,7 @@ impl Dialer {
     }
 
     /// States that the connections carry only small messages, so that no slow transfer can explain their
-    /// silence. See [`PeerWaits::silence_timeout`].
+    /// silence. See [`PeerWaits::pong_timeout`].
     #[doc(hidden)]
     pub fn for_small_messages(mut self) -> Dialer {
         self.has_only_small_messages = true;

@@ -27,7 +27,7 @@ pub struct PeerWaits {
     /// Time without a received byte before a ping.
     pub ping_interval: Duration,
     /// Time without a received byte after which a connection for small messages ends.
-    pub silence_timeout: Duration,
+    pub pong_timeout: Duration,
     /// Time after which any connection ends if the other machine acknowledges no packet.
     pub ack_timeout: Duration,
 }
@@ -55,7 +55,7 @@ impl Peers {
                 ack_timeout: waits.ack_timeout.min(PROGRESS_TIMEOUT),
                 addresses: Addresses::new(waits.redial),
                 attempts: Attempts::new(waits.redial, waits.attempt_timeout),
-                silence: SharedSilence::new(waits.silence_timeout),
+                silence: SharedSilence::new(waits.pong_timeout),
             })
         });
         peer.clone()

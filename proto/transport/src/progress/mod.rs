@@ -25,7 +25,7 @@ pub const PONG_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 /// If a server does not respond to a ping within this time, the client checks it with another connection.
 const PONG_WAIT: Duration = Duration::from_secs(1);
-/// Timeout of this check.
+/// Timeout of this check at a client. A member uses that of its [`SharedSilence`].
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// If a timer fires later than this, the process was paused. The pause does not count as time without
 /// progress.
@@ -227,7 +227,7 @@ impl<S, I: Interceptor> ProgressTimeout<S, I> {
             } else if silence.is_some_and(|silence| silence.includes(self.last_progress)) {
                 return expired("the server does not respond".to_owned());
             } else if let Some(check) = &mut self.server_check {
-                check.start(now);
+                check.start(now, silence.map_or(CHECK_TIMEOUT, |silence| silence.timeout));
             }
         }
     }
@@ -260,8 +260,8 @@ impl<S, I: Interceptor> ProgressTimeout<S, I> {
 }
 
 impl ServerCheck {
-    fn start(&mut self, now: Instant) {
-        let connecting = timeout(CHECK_TIMEOUT, (self.connect)());
+    fn start(&mut self, now: Instant, limit: Duration) {
+        let connecting = timeout(limit, (self.connect)());
         self.last = now;
         self.running = Some(Box::pin(async move {
             match connecting.await {
