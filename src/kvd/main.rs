@@ -48,8 +48,8 @@ the environment overrides the file.
 
 Exit codes: 0 stopped by a signal; 1 other error; 2 invalid options; 10 disk full; 11 a write or
 sync of the log failed; 12 corrupt or unsupported data; 13 removed from the cluster, or the data
-directory belongs to another node or cluster, was wiped, or is an older copy; 14 data directory in
-use; 15 port in use; 16 the leader's log contradicts a committed entry.";
+directory belongs to another node or cluster, was wiped, is gone, or is a copy; 14 data directory
+in use; 15 port in use; 16 the leader's log contradicts a committed entry.";
 
 const RECOVER: &str = "\
 Use this if a majority of the members is lost permanently. Stop the member first, and keep a copy
@@ -217,8 +217,8 @@ fn recover(offline: &Offline, options: &RecoverOptions) -> i32 {
     nezha_support::outln!(
         "{name} is now the only member of the new cluster {cluster_id}, with the writes up to log index \
          {last_index}.\nIts revision is {revision}.\n\
-         Start it with the same options as before. Members of the old cluster {old_cluster_id} cannot join: \
-         give each an\n\
+         Start it with the same options as before. Members of the old cluster {old_cluster_id} cannot join.\n\
+         Keep their data until `kvctl status` shows that the new cluster is healthy. Then give each an\n\
          empty data directory, and add it with `kvctl member add`. With --auto-membership,\n\
          the empty data directory is enough."
     );

@@ -25,19 +25,22 @@ mod types;
 
 pub use handle::status::{MemberDisk, MemberInfo, RaftStatus};
 pub use handle::{Purgeable, RaftHandle};
+pub use leadership::rank::Handicap;
 pub use log::conflict::EXIT_CONFLICT;
 pub use log::offline_store::OfflineStore;
 pub use log::writer::EXIT_LOG_FAILED;
+pub use network::links::LinkStatus;
 pub use network::{EXIT_REFUSED, PeerIdentity, PeerServer, call_stream};
 pub use openraft::ServerState;
 pub use settings::RaftSettings;
 pub use snapshot::ChunkWriter;
 pub use state_machine::Applier;
+pub use state_machine::health::stall::ApplyStall;
+pub use state_machine::health::{CORRUPT_ALARM, Health};
 pub use state_machine::recent_writes::WriteOutcome;
 pub use timing::Timing;
 pub use types::codec::{decode_entries, encode_entries};
 pub use types::errors::{AdminError, EXIT_DATA_REFUSED, ReadError, StartError, WriteError};
-pub use leadership::rank::Handicap;
 pub use types::{MemberAddrs, NodeId, addr_problem};
 
 #[cfg(feature = "testing")]

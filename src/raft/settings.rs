@@ -38,14 +38,17 @@ impl Default for RaftSettings {
 impl RaftSettings {
     /// Returns openraft's configuration. Errors: the timeouts are inconsistent.
     pub(crate) fn to_openraft(&self, cluster_id: u64) -> Result<Config, ConfigError> {
+        let heartbeat_ms = self.timing.heartbeat.as_millis() as u64;
+        let lease_ms = self.timing.lease().as_millis() as u64;
+        let pauses = [4, 2, 1, 1, 1].map(|divisor| format!("{}ms", heartbeat_ms / divisor));
         Config {
             cluster_name: format!("{cluster_id:016x}"),
-            heartbeat_interval: self.timing.heartbeat.as_millis() as u64,
-            // openraft waits for the lease, which is its maximum timeout, and then for a random time between
-            // its minimum and maximum timeout. One third and two thirds result in one to one and a third
-            // times `election_ms`.
-            election_timeout_min: self.timing.lease().as_millis() as u64 / 2,
-            election_timeout_max: self.timing.lease().as_millis() as u64,
+            heartbeat_interval: heartbeat_ms,
+            // `leadership/election_timer.rs` starts the elections. openraft uses its maximum timeout as the
+            // lease, and needs a lower minimum.
+            enable_elect: false,
+            election_timeout_min: lease_ms - 1,
+            election_timeout_max: lease_ms,
             // Snapshots are built before a purge, and only gc or an operator purges the log, because it
             // contains the values.
             snapshot_policy: SnapshotPolicy::Never,
@@ -54,7 +57,7 @@ impl RaftSettings {
             max_payload_entries: 4096,
             enable_pre_vote: Some(true),
             // A member that restarts receives entries again after at most the longest of these pauses.
-            backoff: Some("50ms 100ms 200ms 200ms 200ms".to_owned()),
+            backoff: Some(pauses.join(" ")),
             // While this queue of commits is full, Raft neither sends nor answers heartbeats.
             state_machine_channel_size: Some(1 << 16),
             // A restarted leader would otherwise depose its successor, without a pre-vote.

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use nezha_transport::PeerWaits;
+
 /// The two configured times of a member, and the waits that follow from them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
@@ -22,9 +24,41 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// Time after a message of its leader in which a follower refuses its vote to others.
+    /// Interval of the calls with which nodes find each other. No option changes it, because an empty node
+    /// must know how long to wait for the call of a member whose options it does not know.
+    pub const DISCOVERY_INTERVAL: Duration = Duration::from_millis(200);
+
+    /// Time after a message of its leader in which a follower refuses its vote to others. A leader accepts
+    /// writes for this time after it has sent a message that a majority has answered.
     pub fn lease(&self) -> Duration {
-        self.election * 2 / 3
+        self.election
+    }
+
+    /// Time that an election has after `failed` elections in a row, before the next one starts.
+    pub fn election_backoff(&self, failed: u32) -> Duration {
+        self.election * 2_u32.pow(failed.min(3))
+    }
+
+    /// Interval at which a member repeats a heartbeat without a response, or a pre-vote without a majority.
+    pub fn repeat_interval(&self) -> Duration {
+        self.election / 2
+    }
+
+    /// Time for which a call of the etcd API waits for a leader although its member expects none. etcd waits
+    /// too, so its clients do not repeat writes. The default is shorter than Patroni's timeout of 1.7 s.
+    pub fn leader_wait(&self) -> Duration {
+        self.election * 3 / 2
+    }
+
+    /// Time without a leader after which the calls and streams that depend on the last one end. With
+    /// [`Timing::leader_timeout`], this is at least three election timeouts, as in etcd.
+    pub fn leaderless(&self) -> Duration {
+        self.election * 2
+    }
+
+    /// Time without progress after which the transfer of a snapshot ends.
+    pub fn snapshot_timeout(&self) -> Duration {
+        self.attempt_timeout() * 6
     }
 
     /// Time without a confirmation after which a member no longer has a leader.
@@ -38,9 +72,76 @@ impl Timing {
         self.election
     }
 
-    /// Time after which a fault of a link or a disk is no short stall any more, and is reported.
+    /// Time after which a fault of a link or a disk is no short stall any more, and is reported. An
+    /// election timeout below the default does not shorten it.
     pub fn outage(&self) -> Duration {
-        self.election * 3
+        self.election.max(Self::default().election) * 3
+    }
+
+    /// Time for a voter to receive the rest of the log before a transfer of leadership, without its syncs.
+    pub fn catch_up(&self) -> Duration {
+        self.heartbeat * 4
+    }
+
+    /// First delay after a transfer of leadership that has failed or gained nothing.
+    pub fn transfer_backoff(&self) -> Duration {
+        self.election * 5
+    }
+
+    /// Time without progress after which a member concludes that it cannot apply, and ends its watches.
+    pub fn stall_timeout(&self) -> Duration {
+        self.attempt_timeout() / 2
+    }
+
+    /// Interval at which a member checks its own health.
+    pub fn health_interval(&self) -> Duration {
+        self.stall_timeout() / 20
+    }
+
+    /// Time for which a call with `remaining` time waits until its member has the current users and roles.
+    /// A client cannot skip the wait with a short deadline.
+    pub fn auth_wait(&self, remaining: Duration) -> Duration {
+        (remaining / 3).min(self.outage()).max(Self::default().election)
+    }
+
+    /// Time for which a starting node waits for a silent member that it does not need. It is limited, because
+    /// a majority may need this node.
+    pub fn start_wait(&self) -> Duration {
+        let default = Self::default().election;
+        self.election.clamp(default, default * 2)
+    }
+
+    /// Maximum time for an automatic change of the membership, which has several calls and commits.
+    pub fn change_timeout(&self) -> Duration {
+        self.attempt_timeout() * 6
+    }
+
+    /// Time after which another connection attempt or name lookup starts, while the silent one continues. A
+    /// heartbeat interval below the default does not shorten it, because TCP does not retransmit earlier.
+    pub fn redial(&self) -> Duration {
+        self.heartbeat.max(Self::default().heartbeat) * 5
+    }
+
+    /// Interval of the probes of a working link.
+    pub fn probe_interval(&self) -> Duration {
+        self.redial() / 2
+    }
+
+    /// Time for which a forwarded or relayed call waits for a connection. The attempt continues afterwards.
+    pub fn connect_wait(&self) -> Duration {
+        self.redial() * 3 / 2
+    }
+
+    /// Returns the waits of the connections to other members.
+    pub fn peer_waits(&self) -> PeerWaits {
+        PeerWaits {
+            redial: self.redial(),
+            attempt_timeout: self.attempt_timeout(),
+            ping_interval: self.redial() * 2,
+            pong_timeout: self.attempt_timeout() / 2,
+            // A proxy in front of a slow network accepts no data for seconds.
+            ack_timeout: self.attempt_timeout() * 2,
+        }
     }
 
     /// Time after which a silent attempt ends. A transfer that makes progress is not silent. An election

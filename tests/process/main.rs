@@ -60,7 +60,10 @@ mod durability {
 /// The leader dies, hangs or has a bad disk.
 mod failover {
     mod calls;
+    mod elections;
+    mod health;
     pub(crate) mod leaders;
+    mod links;
     mod sites;
     mod transactions;
     mod write_ids;

@@ -1,7 +1,6 @@
 //! Membership changes. A change is rejected if the new voters would have no live majority.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use futures::future::join_all;
 use nezha_api::log::RaiseFeatureLevel;
@@ -16,9 +15,6 @@ use super::status::{MemberInfo, RaftStatus};
 use crate::state_machine::was_removed;
 use crate::types::errors::{AdminError, admin_error};
 use crate::types::{MemberAddrs, NodeId};
-
-/// Time for a running change to append its second log entry.
-const JOINT_CONFIG_GRACE: Duration = Duration::from_secs(1);
 
 impl RaftHandle {
     /// Initializes a new cluster with these members, all of which support the feature level `level`. Errors:
@@ -92,7 +88,8 @@ impl RaftHandle {
             if !metrics.is_joint {
                 return Ok(metrics);
             }
-            tokio::time::sleep(JOINT_CONFIG_GRACE).await;
+            // A running change may still append its second log entry.
+            tokio::time::sleep(self.timing().silence()).await;
             if self.metrics().membership_at == metrics.membership_at {
                 self.change(&metrics, ChangeMembers::AddVoterIds(BTreeSet::new()), false)
                     .await?;
@@ -122,7 +119,7 @@ impl RaftHandle {
         Ok(())
     }
 
-    /// Returns whether member `id` responds at this peer address. Waits at most one second.
+    /// Returns whether member `id` responds at this peer address. Waits about one second.
     pub async fn is_reachable_at(&self, id: NodeId, peer_addr: &str) -> bool {
         self.network.is_reachable_at(id, peer_addr).await
     }
@@ -132,11 +129,11 @@ impl RaftHandle {
         was_removed(&self.store, id).unwrap_or(false)
     }
 
-    /// Returns whether member `id` may have failed. The leader knows this from its last request. Another
+    /// Returns whether member `id` may have failed. The leader knows this from its last probe. Another
     /// member assumes it while no leader replicates to it.
     pub fn has_lost_contact(&self, id: NodeId) -> bool {
         if self.metrics().role == ServerState::Leader {
-            self.network.failures().has_failed(id)
+            !self.network.links.responds(id)
         } else {
             !self.network.identity().has_append_stream()
         }
@@ -157,7 +154,7 @@ impl RaftHandle {
     }
 
     /// Rejects a change unless a majority of the resulting voters responds. Without a majority, no further
-    /// write or membership change could be committed. Waits at most one second.
+    /// write or membership change could be committed. Waits about one second.
     pub(super) async fn check_majority(
         &self,
         metrics: &RaftStatus,

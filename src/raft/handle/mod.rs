@@ -1,5 +1,6 @@
 //! [`RaftHandle`]: the interface of this module for the server.
 
+mod health;
 mod leadership;
 mod learner_promotion;
 pub mod membership;
@@ -26,6 +27,7 @@ use tokio::time::{Instant, timeout};
 use super::clock::LogClock;
 use super::handle::pending_commit::OldestUncommitted;
 use super::leadership::contact::LeaderContact;
+use super::leadership::election_timer::ElectionTimer;
 use super::log::catch_up_limiter::CatchUpLimiter;
 use super::log::purge_limit::PurgeLimit;
 use super::log::reader::FirstCorruption;
@@ -40,6 +42,7 @@ use super::network::read_index::ReadIndex;
 use super::network::{NetworkFactory, PeerIdentity, PeerServer, Running};
 use super::settings::RaftSettings;
 use super::snapshot::{SnapshotReceiver, TransferLimits, TransferTimeouts};
+use super::state_machine::health::HealthMonitor;
 use super::state_machine::recent_writes::RecentWrites;
 use super::state_machine::{Raft, StateMachine};
 use super::timing::Timing;
@@ -102,7 +105,7 @@ impl RaftHandle {
         Box::pin(async move {
             let identity = peers.identity().clone();
             let config = Arc::new(settings.to_openraft(identity.cluster_id)?);
-            let syncs = Arc::new(SyncMonitor::new(settings.timing.election));
+            let syncs = Arc::new(SyncMonitor::new(settings.timing));
             let writer = LogWriter::spawn(store.log(), writer, store.executor(), syncs.clone())?;
             let log = LogStore::new(
                 store.log().clone(),
@@ -125,11 +128,11 @@ impl RaftHandle {
             let is_started = state_machine.is_started();
             let transfer_limits = TransferLimits::new(
                 settings.snapshot_bytes_per_second,
-                TransferTimeouts::DEFAULT,
+                TransferTimeouts::new(settings.timing),
                 catch_up_limiter.clone(),
             );
             let purge_limit = PurgeLimit::new(store.log().purged().map_or(0, |id| id.index));
-            let contact = LeaderContact::new(&config);
+            let contact = LeaderContact::new(settings.timing);
             let network = NetworkFactory::new(
                 identity.clone(),
                 settings,
@@ -148,14 +151,24 @@ impl RaftHandle {
             })?;
             is_started.store(true, Ordering::Release);
             contact.attach(raft.metrics());
+            let election_timer = ElectionTimer::new(settings.timing, settings.is_tie_breaker);
+            let links = network.links.clone();
+            let may_campaign = move || !links.is_uncallable();
+            tokio::spawn(election_timer.run(raft.clone(), contact.clone(), may_campaign));
+            tokio::spawn(network.link_monitor(raft.clone()).run());
             let reads = ReadIndex::spawn(raft.clone(), store.clone(), network.clone(), contact.clone());
             let local = Arc::new(LocalState {
                 identity,
                 store: store.clone(),
                 syncs,
+                last_transfer: Default::default(),
+                links: network.links.clone(),
                 is_tie_breaker: settings.is_tie_breaker,
                 lacks_space: AtomicBool::new(false),
+                health_monitor: HealthMonitor::default(),
             });
+            let checks = health::check_regularly(Arc::downgrade(&local), contact.clone(), settings.timing);
+            tokio::spawn(checks);
             let probe = LeaderProbe {
                 raft: raft.clone(),
                 network: network.clone(),
@@ -169,7 +182,7 @@ impl RaftHandle {
                 snapshot_receiver: SnapshotReceiver::new(
                     store.clone(),
                     Arc::new(raft.clone()),
-                    TransferTimeouts::DEFAULT,
+                    TransferTimeouts::new(settings.timing),
                 ),
                 purge_limit: purge_limit.clone(),
                 contact: contact.clone(),

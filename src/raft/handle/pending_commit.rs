@@ -13,9 +13,6 @@ use super::RaftHandle;
 use crate::log::write_stages::WriteStages;
 use crate::types::TypeConfig;
 
-/// Time without a response to a heartbeat after which a member counts as absent, and not as slow.
-const ABSENT_AFTER: Duration = Duration::from_secs(3);
-
 /// The oldest log entry that is not committed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingCommit {
@@ -93,7 +90,7 @@ impl RaftHandle {
         (metrics.state == ServerState::Leader).then(|| PendingCommit {
             log_index,
             age: since.elapsed(),
-            missing_on: missing_on(&metrics, log_index),
+            missing_on: missing_on(&metrics, log_index, self.timing().outage()),
         })
     }
 
@@ -110,8 +107,9 @@ impl RaftHandle {
     }
 }
 
-/// Returns the voters that do not have the entry `index`.
-fn missing_on(metrics: &RaftMetrics<TypeConfig>, index: u64) -> Vec<MissingOn> {
+/// Returns the voters that do not have the entry `index`. A voter counts as slow if it has responded within
+/// `outage`.
+fn missing_on(metrics: &RaftMetrics<TypeConfig>, index: u64, outage: Duration) -> Vec<MissingOn> {
     let membership = metrics.membership_config.membership();
     let last = metrics.last_log_index.unwrap_or(0);
     let voter = |id| {
@@ -122,7 +120,7 @@ fn missing_on(metrics: &RaftMetrics<TypeConfig>, index: u64) -> Vec<MissingOn> {
                 .get_node(&id)
                 .map_or_else(|| id.to_string(), |node| node.name.clone()),
             entries: last.saturating_sub(matched),
-            responds: id == metrics.id || responded.is_some_and(|at| at.elapsed() < ABSENT_AFTER),
+            responds: id == metrics.id || responded.is_some_and(|at| at.elapsed() < outage),
         })
     };
     membership.voter_ids().filter_map(voter).collect()

@@ -2,7 +2,6 @@
 //! bytes on all members.
 
 use std::sync::mpsc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
@@ -17,9 +16,6 @@ use super::RaftHandle;
 use crate::types::NodeId;
 use nezha_store::gc::Fetched;
 use nezha_store::index::IndexEntry;
-
-/// Maximum time until a member returns a small record.
-const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl RaftHandle {
     /// From now on, the store reads the corrupt records that clients need from the other members.
@@ -38,7 +34,8 @@ impl RaftHandle {
 
     /// Requests the records of index entries from the other members, all at once.
     pub async fn fetch_records(self, wanted: Vec<(Bytes, IndexEntry)>) -> Vec<Fetched> {
-        let wait = READ_TIMEOUT + transfer_time(wanted.iter().map(|(_, entry)| entry.value_len()).sum());
+        let bytes = wanted.iter().map(|(_, entry)| entry.value_len()).sum();
+        let wait = self.timing().outage() + transfer_time(bytes);
         let requests = wanted
             .iter()
             .map(|(key, entry)| timeout(wait, self.read_remote(entry, key.clone())));

@@ -9,7 +9,7 @@ use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{RaftMetrics, ServerState};
 
 use super::RaftHandle;
-use crate::network::PeerFailure;
+use crate::network::links::LinkStatus;
 use crate::network::read_index::wait_applied;
 use crate::types::errors::{AdminError, ReadError};
 use crate::types::{LogId, MemberAddrs, NodeId, TypeConfig, is_quorum};
@@ -125,10 +125,16 @@ impl RaftHandle {
         self.contact.notify_change();
     }
 
-    /// Whether the voters that have not failed the last request of this member are a majority.
+    /// Whether this member and the voters that respond to it are a majority, and a leader could call it.
     pub fn may_reach_majority(&self) -> bool {
         let membership = self.raft.metrics().borrow_watched().membership_config.clone();
-        is_quorum(&membership, |id| !self.network.failures().has_failed(id))
+        let links = &self.network.links;
+        is_quorum(&membership, |id| links.responds(id)) && !links.is_uncallable()
+    }
+
+    /// Whether a leader with a majority has sent a message to this member after `time`.
+    pub fn has_heard_leader_since(&self, time: tokio::time::Instant) -> bool {
+        self.contact.has_heard_leader_since(time)
     }
 
     /// Records that the leader is stopping. See [`RaftHandle::is_leader_changing`].
@@ -252,19 +258,9 @@ impl RaftHandle {
         }
     }
 
-    /// Returns the members that have not responded to this leader or candidate for some seconds, and why.
-    pub fn unreachable_members(&self) -> Vec<(MemberAddrs, PeerFailure)> {
-        let mut failures = self.network.failures().reportable().into_iter().peekable();
-        if failures.peek().is_none() {
-            return Vec::new();
-        }
-        let members = self.metrics().members;
-        let with_node = |(id, failure)| {
-            // A removed member is missing.
-            let member = members.iter().find(|member| member.id == id)?;
-            Some((member.node.clone(), failure))
-        };
-        failures.filter_map(with_node).collect()
+    /// Returns the links from this member to the other voters, and from a leader also to the learners.
+    pub fn links(&self) -> Vec<LinkStatus> {
+        self.network.links.statuses()
     }
 
     /// Returns a watcher of [`RaftHandle::metrics`].

@@ -4,8 +4,6 @@
 //! member has applied an entry of a later leader, or if that leader has set a fence and this member has
 //! applied all that it had proposed before. The recent writes of this member then have the outcome.
 
-use std::time::Duration;
-
 use nezha_api::peer::FenceResponse;
 use nezha_api::v1::WriteId;
 use nezha_store::txn::Refusal;
@@ -21,10 +19,6 @@ use crate::state_machine::recent_writes::WriteOutcome;
 use crate::types::errors::{WriteError, leader_of};
 use crate::types::responder::CallbackResponder;
 use crate::types::{LeaderId, TypeConfig};
-
-/// First and longest pause after a leader has not set a fence. It doubles after each failure.
-const FENCE_PAUSE: Duration = Duration::from_millis(20);
-const FENCE_PAUSE_MAX: Duration = Duration::from_millis(320);
 
 impl RaftHandle {
     /// Proposes a write. `id` is required if the command has a tag. `done` is called exactly once: when the
@@ -117,7 +111,8 @@ impl RaftHandle {
     /// Asks the leader of a write for a fence until it responds, and applies its log up to the fence. Returns
     /// whether the leader has set it.
     async fn fence(&self, id: WriteId) -> bool {
-        let mut pause = FENCE_PAUSE;
+        let longest_pause = self.timing().heartbeat;
+        let mut pause = longest_pause / 8;
         loop {
             let (membership, term) = {
                 let metrics = self.raft.metrics();
@@ -141,7 +136,7 @@ impl RaftHandle {
                     && is_fenced;
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(FENCE_PAUSE_MAX);
+            pause = (pause * 2).min(longest_pause);
         }
     }
 }

@@ -7,28 +7,21 @@
 //! states in each append whether it has a majority.
 
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
-use openraft::{Config, Instant as _, RaftMetrics, ServerState};
+use openraft::{Instant as _, RaftMetrics, ServerState};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::timing::Timing;
 use crate::types::{LeaderId, NodeId, TypeConfig, Vote};
-
-/// Number of timeouts for which a member expects the successor of a leader that resigns. An election follows
-/// a failed transfer.
-const TRANSFER_TIMEOUTS: u32 = 4;
-
-/// How often in each timeout a waiting request checks whether this member still has a leader.
-const LEADER_CHECKS: u32 = 8;
 
 /// Contact of this member with its leader, or of this leader with its majority. Clones share it.
 #[derive(Clone)]
 pub(crate) struct LeaderContact {
-    timeout: Duration,
+    timing: Timing,
     metrics: Arc<OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>>,
     state: Arc<Mutex<ContactState>>,
     changed: Arc<Notify>,
@@ -43,10 +36,9 @@ struct ContactState {
 }
 
 impl LeaderContact {
-    pub(crate) fn new(config: &Config) -> Self {
+    pub(crate) fn new(timing: Timing) -> Self {
         Self {
-            // A follower waits for the lease and then for its timeout: see `RaftSettings::to_openraft`.
-            timeout: Duration::from_millis(2 * config.election_timeout_max),
+            timing,
             metrics: Arc::default(),
             state: Arc::default(),
             changed: Arc::default(),
@@ -66,7 +58,7 @@ impl LeaderContact {
         match self.state.lock().last_append {
             // Raft adopts a later leader only after a sync, which may hang.
             Some((vote, at)) if vote.leader_id >= voted => {
-                (at.elapsed() <= self.timeout).then_some(vote.leader_id)
+                (at.elapsed() <= self.timing.leader_timeout()).then_some(vote.leader_id)
             }
             _ => (metrics.current_leader == Some(metrics.id) && self.has_quorum(metrics)).then_some(voted),
         }
@@ -77,6 +69,18 @@ impl LeaderContact {
         Some(self.leader(&self.metrics.get()?.borrow_watched())?.node_id)
     }
 
+    /// Whether a leader with a majority has sent a message to this member after `time`.
+    pub(crate) fn has_heard_leader_since(&self, time: Instant) -> bool {
+        self.state.lock().last_append.is_some_and(|(_, at)| at > time)
+    }
+
+    /// Whether this member still has `vote`, as a candidate or as the leader.
+    pub(crate) fn is_current(&self, vote: &Vote) -> bool {
+        // The metrics may not show this vote yet.
+        let metrics = self.metrics.get();
+        metrics.is_some_and(|metrics| metrics.borrow_watched().vote <= *vote)
+    }
+
     /// Waits until this member has another leader than `leader`, or has had none for two election timeouts.
     pub(crate) async fn wait_replaced(&self, leader: NodeId) {
         let mut last_seen = Instant::now();
@@ -84,10 +88,10 @@ impl LeaderContact {
             let changed = self.changed.notified();
             match self.current_leader() {
                 Some(current) if current == leader => last_seen = Instant::now(),
-                None if last_seen.elapsed() < self.timeout * 3 / 2 => {}
+                None if last_seen.elapsed() < self.timing.leaderless() => {}
                 _ => return,
             }
-            let _ = tokio::time::timeout(self.timeout / LEADER_CHECKS, changed).await;
+            let _ = tokio::time::timeout(self.timing.heartbeat, changed).await;
         }
     }
 
@@ -101,7 +105,7 @@ impl LeaderContact {
         let acked = metrics.last_quorum_acked;
         metrics.state == ServerState::Leader
             && (voters.all(|id| id == metrics.id)
-                || acked.is_some_and(|acked| acked.into_inner().elapsed() <= self.timeout))
+                || acked.is_some_and(|acked| acked.into_inner().elapsed() <= self.timing.leader_timeout()))
     }
 
     /// Whether this member must tell its followers that no majority has confirmed it recently.
@@ -127,13 +131,16 @@ impl LeaderContact {
             Some((last, _)) if vote <= *last => {}
             // A majority has just elected this leader. It serves calls when the responses to its first
             // appends arrive.
-            _ => (state.last_append, state.changing_until) = (Some((vote, now)), Some(now + self.timeout)),
+            _ => {
+                (state.last_append, state.changing_until) =
+                    (Some((vote, now)), Some(now + self.timing.leader_timeout()))
+            }
         }
     }
 
     /// Records that the leader is transferring leadership.
     pub(crate) fn expect_successor(&self) {
-        self.state.lock().changing_until = Some(Instant::now() + TRANSFER_TIMEOUTS * self.timeout);
+        self.state.lock().changing_until = Some(Instant::now() + self.timing.outage());
     }
 
     /// Whether a leader is about to start serving, so that calls should wait for it.

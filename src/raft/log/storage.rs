@@ -19,7 +19,7 @@ use super::writer::to_io;
 use crate::log::write_stages::WriteStages;
 use crate::metrics::PUT_BYTES;
 use crate::types::codec::{entry_to_vlog, log_id_from_vlog, log_id_to_vlog, vote_to_vlog};
-use crate::types::{Entry, LogId, TypeConfig, Vote};
+use crate::types::{Entry, LeaderId, LogId, TypeConfig, Vote};
 use nezha_store::Store;
 
 /// Log storage of openraft.
@@ -32,6 +32,8 @@ pub struct LogStore {
     purged: watch::Sender<Option<u64>>,
     stages: Arc<WriteStages>,
     durable_term: Arc<AtomicU64>,
+    /// The candidate of the last vote that this process has synced.
+    durable_candidate: Option<LeaderId>,
     syncs: Arc<SyncMonitor>,
 }
 
@@ -53,6 +55,7 @@ impl LogStore {
             guard,
             purged,
             stages: Arc::default(),
+            durable_candidate: None,
             syncs,
         }
     }
@@ -108,6 +111,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let (tx, rx) = oneshot::channel();
+        let candidate = vote.leader_id;
         let vote = vote_to_vlog(vote);
         let seq = self
             .log
@@ -118,10 +122,16 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 }),
             )
             .map_err(to_io)?;
-        self.syncs.submitted(seq);
+        self.syncs.submitted(seq, 0);
+        // Only the flag `committed` of this vote is new. If a crash loses it, the member still refuses all
+        // earlier leaders. The entries of the new leader follow it in the log, so their sync covers it (I1).
+        if self.durable_candidate == Some(candidate) {
+            return Ok(());
+        }
         rx.await
             .map_err(|_| io::Error::other("the log writer stopped"))?
             .map_err(to_io)?;
+        self.durable_candidate = Some(candidate);
         self.durable_term.fetch_max(vote.term, Ordering::Relaxed);
         Ok(())
     }
@@ -156,8 +166,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             callback.io_completed(result.map_err(to_io));
         });
         planted!("apply-before-commit" => crate::planted_bugs::apply_now(self.guard.as_deref(), &entries)?);
-        self.syncs
-            .submitted(self.log.append(entries, done).map_err(to_io)?);
+        let bytes = entries.iter().map(nezha_vlog::Entry::encoded_len).sum();
+        let seq = self.log.append(entries, done).map_err(to_io)?;
+        self.syncs.submitted(seq, bytes);
         Ok(())
     }
 

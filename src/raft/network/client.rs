@@ -1,16 +1,16 @@
 //! `RaftNetworkV2` over gRPC, with separate connections for replication, control messages and snapshots.
 
+mod attempts;
 mod commit_delay;
+mod control;
 mod own_calls;
 
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
 
 use futures::{FutureExt, Stream, StreamExt, stream};
-use nezha_api::errors::describe_status;
 use nezha_api::peer;
 use nezha_api::peer::peer_service_client::PeerServiceClient;
 use nezha_transport::{Dialer, MemberChannel};
@@ -19,8 +19,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
@@ -28,19 +28,19 @@ use tonic::{Code, Request, Status, Streaming};
 
 use self::commit_delay::CommitDelay;
 use super::connections::{ConnectionClass, Connections, client_with_stream};
-use super::failures::PeerFailures;
 use super::identity::PeerIdentity;
 use super::inflights::Inflights;
+use super::links::{LinkMonitor, Links};
 use super::read_calls::ReadCalls;
 use crate::leadership::contact::LeaderContact;
 use crate::log::purge_limit::PurgeLimit;
 use crate::metrics::{PEER_ROUND_TRIP_SECONDS, PEER_SEND_FAILURES};
-use crate::snapshot::{Snapshot, SnapshotData, SnapshotSender, SnapshotTransport, TransferLimits};
 use crate::settings::RaftSettings;
+use crate::snapshot::{Snapshot, SnapshotData, SnapshotSender, SnapshotTransport, TransferLimits};
+use crate::state_machine::Raft;
 use crate::timing::Timing;
 use crate::types::codec::{
-    append_result, entry_bytes, entry_to_peer, invalid_data, log_id_to_peer, vote_from_message,
-    vote_to_message, vote_to_peer,
+    append_result, entry_bytes, entry_to_peer, invalid_data, log_id_to_peer, vote_to_peer,
 };
 use crate::types::{MemberAddrs, NodeId, TypeConfig, Vote};
 
@@ -50,12 +50,6 @@ const WINDOW_BYTES: u64 = 8 << 20;
 /// Maximum number of consecutive append streams without progress before a pause. openraft opens a stream for
 /// each step when it searches for the last entry that both logs have.
 const STREAMS_WITHOUT_PROGRESS_MAX: u32 = 32;
-const REOPEN_PAUSE: Duration = Duration::from_millis(200);
-/// Interval at which an append stream without responses checks whether it delays a purge.
-const PURGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Log interval during an outage.
-const OUTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Creates clients for peers.
 #[derive(Clone)]
@@ -67,7 +61,7 @@ pub struct NetworkFactory {
     transfer_limits: TransferLimits,
     purge_limit: PurgeLimit,
     contact: LeaderContact,
-    failures: PeerFailures,
+    pub(crate) links: Links,
     connections: Connections,
     pub(super) read_calls: Arc<ReadCalls>,
     pub(crate) commit_delay: CommitDelay,
@@ -82,24 +76,32 @@ impl NetworkFactory {
         purge_limit: PurgeLimit,
         contact: LeaderContact,
     ) -> Self {
-        let connections = Connections::new(dialer, identity.cluster_id);
+        let connections = Connections::new(dialer, identity.clone(), settings.timing);
         Self {
             read_calls: Arc::new(ReadCalls::new(identity.clone(), connections.clone())),
             connections,
+            links: Links::new(identity.node_id, settings.timing),
             identity,
             timing: settings.timing,
             message_bytes_max: settings.message_bytes_max,
             transfer_limits,
             purge_limit,
             contact,
-            failures: PeerFailures::default(),
             commit_delay: CommitDelay::default(),
         }
     }
 
-    /// Members that do not respond.
-    pub(crate) fn failures(&self) -> &PeerFailures {
-        &self.failures
+    /// Returns the monitor that updates [`NetworkFactory::links`].
+    pub(crate) fn link_monitor(&self, raft: Raft) -> LinkMonitor {
+        LinkMonitor {
+            raft,
+            timing: self.timing,
+            identity: self.identity.clone(),
+            connections: self.connections.clone(),
+            read_calls: self.read_calls.clone(),
+            contact: self.contact.clone(),
+            links: self.links.clone(),
+        }
     }
 
     /// Identity of this member.
@@ -116,16 +118,9 @@ impl NetworkFactory {
             network: self.clone(),
             target,
             class,
-            outage: None,
             streams_without_progress: Arc::default(),
         }
     }
-}
-
-/// State while a peer is unreachable.
-struct Outage {
-    since: Instant,
-    logged: Option<Instant>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
@@ -149,7 +144,6 @@ pub struct PeerClient {
     network: NetworkFactory,
     target: NodeId,
     class: ConnectionClass,
-    outage: Option<Outage>,
     /// Consecutive append streams without progress.
     streams_without_progress: Arc<AtomicU32>,
 }
@@ -177,30 +171,11 @@ impl PeerClient {
         request
     }
 
-    /// Waits for a unary response, with a timeout, and verifies the identity of the peer.
-    async fn unary<T>(
-        &self,
-        ttl: Duration,
-        call: impl Future<Output = Result<tonic::Response<T>, Status>>,
-    ) -> Result<T, RPCError<TypeConfig>> {
-        let response = tokio::time::timeout(ttl, call)
-            .await
-            .unwrap_or_else(|_| Err(Status::deadline_exceeded(format!("no response within {ttl:?}"))))
-            .and_then(|response| {
-                self.network.identity.verify(response.metadata(), self.target)?;
-                Ok(response.into_inner())
-            });
-        match &response {
-            Ok(_) => self.network.failures.clear(self.target),
-            Err(status) => self.network.failures.record(self.target, describe_status(status)),
-        }
-        response.map_err(|status| self.to_rpc_error(status))
-    }
-
     /// Converts a status to an error that makes openraft pause (`Unreachable`) or retry immediately
     /// (`Network`).
     fn to_rpc_error(&self, status: Status) -> RPCError<TypeConfig> {
         self.network.identity.stop_if_refused(&status);
+        self.network.links.probe_due(self.target).notify_one();
         self.network.read_calls.round_trips.lock().remove(&self.target);
         PEER_SEND_FAILURES
             .with_label_values(&[self.target.to_string()])
@@ -226,7 +201,7 @@ impl PeerClient {
         // Without this pause, openraft would retry in a busy loop if the peer always rejects the entries, for
         // example because it lost acknowledged entries.
         if self.streams_without_progress.fetch_add(1, Ordering::Relaxed) >= STREAMS_WITHOUT_PROGRESS_MAX {
-            tokio::time::sleep(REOPEN_PAUSE).await;
+            tokio::time::sleep(self.network.timing.heartbeat).await;
         }
         let inflights = Arc::new(Inflights::new(WINDOW_BYTES));
         let (purge_limit, contact) = (self.network.purge_limit.clone(), self.network.contact.clone());
@@ -265,24 +240,16 @@ impl PeerClient {
         });
         // The connection would otherwise keep the requests open after the responses are dropped.
         let (guard, dropped) = oneshot::channel::<()>();
-        let opened = self.open_append_stream(outbound.take_until(dropped)).await;
-        let inbound = opened.inspect_err(|error| self.log_outage(error))?;
-        if let Some(outage) = self.outage.take() {
-            let seconds = outage.since.elapsed().as_secs_f64();
-            tracing::info!(
-                peer = self.target,
-                addr = self.addr(),
-                seconds,
-                "peer reachable again"
-            );
-        }
+        let inbound = self.open_append_stream(outbound.take_until(dropped)).await?;
         let this = &*self;
         let state = (inbound, inflights, (guard, matched));
         let responses = stream::unfold(Some(state), move |state| async move {
             let (mut inbound, inflights, (guard, matched)) = state?;
             // No timeout, because a large entry may take any time. The connection ends if the peer is lost.
             let message = loop {
-                if let Ok(message) = tokio::time::timeout(PURGE_CHECK_INTERVAL, inbound.message()).await {
+                if let Ok(message) =
+                    tokio::time::timeout(this.network.timing.silence(), inbound.message()).await
+                {
                     break message;
                 }
                 // A member with a full or hanging disk would delay the purge, and so stall the writes.
@@ -337,22 +304,6 @@ impl PeerClient {
             .map_err(|s| self.to_rpc_error(s))?;
         Ok(opened.into_inner())
     }
-
-    /// Logs a failure to open an append stream, once per interval.
-    fn log_outage(&mut self, error: &RPCError<TypeConfig>) {
-        let (now, addr) = (Instant::now(), self.addr());
-        let outage = self.outage.get_or_insert(Outage {
-            since: now,
-            logged: None,
-        });
-        if outage
-            .logged
-            .is_none_or(|logged| logged.elapsed() >= OUTAGE_LOG_INTERVAL)
-        {
-            outage.logged = Some(now);
-            tracing::warn!(peer = self.target, addr, %error, "peer unreachable, retrying");
-        }
-    }
 }
 
 #[tonic::async_trait]
@@ -406,38 +357,9 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
-        let is_heartbeat = rpc.entries.is_empty();
-        let message = append_to_peer(rpc, &self.network.purge_limit, &self.network.contact);
-        let mut client = self.rpc(ConnectionClass::Control)?;
-        let sent = Instant::now();
-        let response = self
-            .unary(option.soft_ttl(), client.append(self.request(message)))
-            .await;
-        // A timeout counts too, or the histogram would hide the slowest members.
-        if is_heartbeat && (response.is_ok() || sent.elapsed() >= option.soft_ttl()) {
-            let round_trip = PEER_ROUND_TRIP_SECONDS.with_label_values(&[self.target.to_string()]);
-            round_trip.observe(sent.elapsed().as_secs_f64());
-        }
-        let response = response?;
-        if is_heartbeat {
-            let round_trips = &self.network.read_calls.round_trips;
-            round_trips.lock().insert(self.target, sent.elapsed());
-        }
-        let result = append_result(response).map_err(|e| self.network_error(e))?;
-        // A heartbeat contains the last log id that the member has acknowledged to this leader.
-        if let Err(AppendError::Conflict { log_id, .. }) = &result
-            && is_heartbeat
-            && self.network.identity.lost_log(self.target)
-        {
-            tracing::error!(
-                peer = self.target,
-                entry = %log_id,
-                "peer lost log entries that it had acknowledged: its data directory is an older copy"
-            );
-        }
-        Ok(result)
+        self.heartbeat(rpc).await
     }
 
     fn stream_append<'s, S>(
@@ -462,21 +384,17 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let mut client = self.rpc(ConnectionClass::Control)?;
-        let call = client.vote(self.request(vote_to_message(&rpc)));
-        vote_from_message(self.unary(option.soft_ttl(), call).await?).map_err(|e| self.network_error(e))
+        self.request_vote(rpc).await
     }
 
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let mut client = self.rpc(ConnectionClass::Control)?;
-        let call = client.pre_vote(self.request(vote_to_message(&rpc)));
-        vote_from_message(self.unary(option.soft_ttl(), call).await?).map_err(|e| self.network_error(e))
+        self.request_pre_vote(rpc).await
     }
 
     async fn full_snapshot(
@@ -504,26 +422,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn transfer_leader(
         &mut self,
         req: TransferLeaderRequest<TypeConfig>,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>> {
-        let last_log_id = req.last_log_id().filter(|_| !planted!("write-lost-on-transfer"));
-        let message = peer::TransferLeaderRequest {
-            from_leader: Some(vote_to_peer(req.from_leader())),
-            to: *req.to_node_id(),
-            last_log_id: last_log_id.map(log_id_to_peer),
-        };
-        let mut client = self.rpc(ConnectionClass::Control)?;
-        // The target first flushes its log, which may take longer than a heartbeat.
-        let ttl = option.soft_ttl().max(Duration::from_secs(2));
-        let response = self
-            .unary(ttl, client.transfer_leader(self.request(message)))
-            .await?;
-        if response.accepted {
-            return Ok(Ok(()));
-        }
-        Ok(Err(TransferLeaderError::LogNotFlushed {
-            expected: req.last_log_id().copied(),
-            actual: None,
-        }))
+        self.announce_transfer(req).await
     }
 }

@@ -19,7 +19,7 @@ use super::local_state::LocalState;
 use crate::leadership::rank::rank;
 use crate::state_machine::Raft;
 use crate::types::codec::{log_id_from_peer, log_id_to_peer, vote_to_peer};
-use crate::types::{LogId, NodeId, StoredMembership, Vote, is_quorum};
+use crate::types::{LogId, NodeId, StoredMembership, Vote, is_quorum, is_voter};
 
 /// The pause after the first attempt is the heartbeat interval divided by this number, and doubles after each
 /// further one. A process that ends may close its connections before its port.
@@ -92,16 +92,16 @@ impl LeaderProbe {
     /// Returns whether the leader refuses a majority, and a successor has received the request to take over.
     async fn replace(&self, leader: Vote) -> bool {
         let (me, membership) = (*self.raft.node_id(), self.membership());
-        if !membership.voter_ids().any(|id| id == me) {
+        if !is_voter(&membership, me) {
             return false;
         }
         let own = self.probe(leader).await;
         if !own.is_refused {
             return false;
         }
-        let others = membership.nodes().filter(|(id, _)| {
-            ![me, leader.leader_id.node_id].contains(id) && membership.voter_ids().any(|voter| voter == **id)
-        });
+        let others = membership
+            .nodes()
+            .filter(|(id, _)| ![me, leader.leader_id.node_id].contains(id) && is_voter(&membership, **id));
         // All followers must choose the same successor: a second one can depose the first and still lose.
         // Each of them therefore waits for all voters that are up, however far away they are.
         let requests = others

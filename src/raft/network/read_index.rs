@@ -13,6 +13,7 @@ use nezha_store::Store;
 use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
+use openraft::raft::linearizable_read::LinearizerOption;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::timeout;
 
@@ -32,12 +33,6 @@ const QUEUE: usize = 64 * 1024;
 
 /// Maximum number of concurrent rounds: a round can start while the previous one is running.
 const ROUNDS_MAX: usize = 2;
-
-/// Maximum number of attempts of a round that no quorum confirms.
-const ATTEMPTS: u32 = 5;
-
-/// Interval at which a waiting round checks whether this leader has lost its quorum.
-const QUORUM_CHECK_INTERVAL: Duration = Duration::from_millis(25);
 
 /// A follower lags if it applies no entry for this time while a read waits.
 const APPLY_WAIT: Duration = Duration::from_secs(3);
@@ -184,12 +179,48 @@ impl RoundRunner {
         let read_index = tokio::select! {
             biased;
             read_index = by_nearest => read_index,
-            error = wait_quorum_lost(&self.contact) => return Err(error),
+            error = self.wait_quorum_lost() => return Err(error),
         };
         match read_index {
             Some(index) => wait_applied(raft, &self.store, index).await.map(|()| index),
-            None => confirm_by_heartbeats(raft, &self.contact).await,
+            None => self.confirm_by_heartbeats().await,
         }
+    }
+
+    async fn wait_quorum_lost(&self) -> ReadError {
+        loop {
+            tokio::time::sleep(self.network.timing.heartbeat).await;
+            if self.contact.has_lost_quorum() {
+                let reason = "no responses within the election timeout".into();
+                return ReadError::Unavailable { reason };
+            }
+        }
+    }
+
+    /// Runs a round of the leader in openraft, which sends a heartbeat to all members. If one is lost, the
+    /// response to a later heartbeat completes the round.
+    async fn confirm_by_heartbeats(&self) -> RoundResult {
+        let limit = self.network.timing.attempt_timeout();
+        let option = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(limit);
+        let confirmed = tokio::select! {
+            biased;
+            confirmed = self.raft.get_read_linearizer(option) => confirmed,
+            error = self.wait_quorum_lost() => return Err(error),
+        };
+        let linearizer = confirmed.map_err(|error| match error {
+            RaftError::APIError(LinearizableReadError::ForwardToLeader(_)) => ReadError::NotLeader,
+            RaftError::APIError(LinearizableReadError::QuorumNotEnough(e)) => ReadError::Unavailable {
+                reason: e.to_string(),
+            },
+            RaftError::Fatal(e) => ReadError::Stopped {
+                reason: e.to_string(),
+            },
+        })?;
+        let applied = linearizer.await_ready(&self.raft).await;
+        let state = applied.map_err(|e| ReadError::Stopped {
+            reason: e.to_string(),
+        })?;
+        Ok(state.read_log_id().index())
     }
 
     async fn follower_round(self: Arc<Self>) -> RoundResult {
@@ -252,57 +283,6 @@ pub async fn wait_applied(raft: &Raft, store: &Store, log_index: u64) -> Result<
     applied.map(drop).map_err(|e| ReadError::Stopped {
         reason: e.to_string(),
     })
-}
-
-async fn wait_quorum_lost(contact: &LeaderContact) -> ReadError {
-    loop {
-        tokio::time::sleep(QUORUM_CHECK_INTERVAL).await;
-        if contact.has_lost_quorum() {
-            let reason = "no responses within the election timeout".into();
-            return ReadError::Unavailable { reason };
-        }
-    }
-}
-
-/// Runs a round of the leader in openraft, which sends a heartbeat to all members.
-async fn confirm_by_heartbeats(raft: &Raft, contact: &LeaderContact) -> RoundResult {
-    let mut attempt = 1;
-    loop {
-        let confirmed = tokio::select! {
-            biased;
-            confirmed = raft.get_read_linearizer(ReadPolicy::ReadIndex) => confirmed,
-            error = wait_quorum_lost(contact) => return Err(error),
-        };
-        match confirmed {
-            Ok(linearizer) => {
-                let state = linearizer
-                    .await_ready(raft)
-                    .await
-                    .map_err(|e| ReadError::Stopped {
-                        reason: e.to_string(),
-                    })?;
-                return Ok(state.read_log_id().index());
-            }
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => {
-                return Err(ReadError::NotLeader);
-            }
-            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(e))) if attempt == ATTEMPTS => {
-                return Err(ReadError::Unavailable {
-                    reason: e.to_string(),
-                });
-            }
-            Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {
-                // A single lost message must not fail a read before its deadline.
-                attempt += 1;
-                tokio::time::sleep(Duration::from_millis(20 << attempt)).await;
-            }
-            Err(RaftError::Fatal(e)) => {
-                return Err(ReadError::Stopped {
-                    reason: e.to_string(),
-                });
-            }
-        }
-    }
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ use super::dead_leader::LeaderProbe;
 use super::fences::Fences;
 use super::identity::PeerIdentity;
 use crate::leadership::contact::LeaderContact;
+use crate::leadership::takeover::accept_transfer;
 use crate::log::conflict;
 use crate::log::purge_limit::PurgeLimit;
 use crate::network::read_index::ReadIndex;
@@ -74,6 +75,13 @@ impl PeerServer {
         &self.identity
     }
 
+    /// Records an HTTP/2 frame of an append stream. A slow transfer is no stall.
+    pub fn record_frame(&self, bytes: usize) {
+        if let Some(running) = self.running.get() {
+            running.probe.local.health_monitor.record_frame(bytes);
+        }
+    }
+
     /// Enables all calls. Errors: Raft was already attached.
     pub(crate) fn attach(&self, running: Running) -> Result<(), &'static str> {
         self.running.set(running).map_err(|_| "Raft was started twice")
@@ -94,10 +102,15 @@ fn fatal(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("Raft stopped on this member: {error}"))
 }
 
-/// Asks Raft in a separate task, because openraft logs an error if the caller cancels its call.
-async fn is_initialized(raft: Raft) -> Result<bool, Status> {
-    let asked = tokio::spawn(async move { raft.is_initialized().await });
-    asked.await.map_err(fatal)?.map_err(fatal)
+/// Returns whether this member has a vote or a log. Does not ask Raft, which waits for the sync of each vote.
+fn is_initialized(running: &Running) -> Result<bool, Status> {
+    let state = running.raft.metrics().borrow_watched().running_state.clone();
+    state.map_err(fatal)?;
+    let log = running.store.log();
+    let has_voted = log
+        .vote()
+        .is_some_and(|vote| vote_from_vlog(vote).leader_id.term > 0);
+    Ok(has_voted || log.last_log_id().is_some())
 }
 
 /// Decodes an append request. Errors: it is malformed, or contradicts a committed entry of this member.
@@ -109,6 +122,7 @@ fn append_from_peer(
     let lacks_quorum = message.lacks_quorum;
     let request = append_request(message).map_err(malformed)?;
     running.contact.record_append(request.vote, lacks_quorum);
+    running.probe.local.health_monitor.record_append(&request);
     conflict::check(&running.store, &request).map_err(Status::failed_precondition)?;
     Ok(request)
 }
@@ -211,7 +225,7 @@ impl PeerService for PeerServer {
         let is_member = [0, identity.cluster_id].contains(&caller.cluster_id) && caller.node_id != 0;
         let (initialized, removed) = match self.running.get() {
             Some(running) => (
-                is_initialized(running.raft.clone()).await?,
+                is_initialized(running)?,
                 is_member && was_removed(&running.store, caller.node_id).map_err(fatal)?,
             ),
             None => (self.was_initialized, false),
@@ -220,7 +234,13 @@ impl PeerService for PeerServer {
         let starts = identity.peers.starts(caller.node_id);
         let are_addrs =
             [&caller.peer_addr, &caller.client_addr].map(|addr| addr_problem(addr, false)) == [None, None];
-        if is_member && known_incarnation == caller.incarnation && are_addrs {
+        // A copy with 0.3.0 sends its addresses even if its start is refused.
+        let is_recorded = || {
+            identity
+                .recorded_addrs(caller.node_id)
+                .contains(&caller.peer_addr)
+        };
+        if is_member && known_incarnation == caller.incarnation && are_addrs && is_recorded() {
             identity.set_advertised_addrs(caller.node_id, &caller.peer_addr, &caller.client_addr);
         }
         let local = self.running.get().map(|running| running.probe.local.describe());
@@ -228,6 +248,7 @@ impl PeerService for PeerServer {
             cluster_id: identity.cluster_id,
             node_id: identity.node_id,
             incarnation: identity.incarnation,
+            run_id: identity.run_id,
             initialized,
             known_incarnation,
             recorded_start: starts.recorded,
@@ -338,9 +359,6 @@ impl PeerService for PeerServer {
                 .respond(from, append_response(Ok(request.prev_log_id))));
         }
         let result = running.raft.append_entries(request).await.map_err(fatal)?;
-        if result.is_ok() {
-            running.probe.network.failures().clear_all();
-        }
         Ok(self.identity.respond(from, append_response(result)))
     }
 
@@ -403,13 +421,9 @@ impl PeerService for PeerServer {
         self.running()?.contact.expect_successor();
         let request =
             TransferLeaderRequest::new(from_leader, message.to, message.last_log_id.map(log_id_from_peer));
-        let accepted = self
-            .running()?
-            .raft
-            .handle_transfer_leader(request)
-            .await
-            .map_err(fatal)?
-            .is_ok();
+        let running = self.running()?;
+        let accepted = accept_transfer(&running.raft, running.probe.network.timing, request);
+        let accepted = accepted.await.map_err(fatal)?;
         Ok(self
             .identity
             .respond(from, peer::TransferLeaderResponse { accepted }))
@@ -421,9 +435,13 @@ impl PeerService for PeerServer {
     ) -> Result<Response<peer::ProbeLeaderResponse>, Status> {
         let from = self.identity.check(request.metadata())?;
         let leader = vote_from_peer(Some(request.into_inner())).map_err(malformed)?;
-        Ok(self
-            .identity
-            .respond(from, self.running()?.probe.probe(leader).await))
+        let running = self.running()?;
+        let response = running.probe.probe(leader).await;
+        if response.is_refused {
+            // The caller is choosing a successor, with which an election of this member would compete.
+            running.contact.expect_successor();
+        }
+        Ok(self.identity.respond(from, response))
     }
 
     async fn fence(&self, request: Request<WriteId>) -> Result<Response<peer::FenceResponse>, Status> {

@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 use crate::log::catch_up_limiter::CatchUpLimiter;
 use nezha_gc::rate_limiter::{RateLimiter, UNBOUNDED};
 
+use crate::timing::Timing;
 pub(super) use builder::SnapshotBuilder;
 pub use chunker::ChunkWriter;
 pub(super) use chunker::{Snapshot, SnapshotData, SnapshotStream};
@@ -35,7 +36,7 @@ pub(super) use sender::{SnapshotSender, SnapshotTransport};
 /// Timeouts of a snapshot transfer.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TransferTimeouts {
-    /// Keep-alive interval of an idle connection, on both sides.
+    /// Keep-alive interval of an idle connection, on both sides, and the longest pause before a reconnect.
     pub(super) keep_alive: Duration,
     /// The sender aborts the transfer if all its connections fail for this time without progress. The
     /// receiver aborts it if writing a chunk takes longer.
@@ -45,12 +46,14 @@ pub(super) struct TransferTimeouts {
 }
 
 impl TransferTimeouts {
-    pub(super) const DEFAULT: TransferTimeouts = TransferTimeouts {
-        keep_alive: Duration::from_secs(2),
-        progress: Duration::from_secs(60),
-        // Longer than the sender retries, so that a sender that reconnects finds its chunks.
-        idle: Duration::from_secs(150),
-    };
+    pub(super) fn new(timing: Timing) -> Self {
+        Self {
+            keep_alive: timing.repeat_interval(),
+            progress: timing.snapshot_timeout(),
+            // Longer than the sender retries, so that a sender that reconnects finds its chunks.
+            idle: timing.snapshot_timeout() * 5 / 2,
+        }
+    }
 }
 
 /// Timeouts and rate limits of outgoing transfers. The transfers of a node share `rate`.

@@ -1,7 +1,6 @@
 //! Sends one snapshot to one member, over one or more connections.
 
 use std::io;
-use std::time::Duration;
 
 use bytes::Bytes;
 use nezha_api::peer;
@@ -17,10 +16,6 @@ use super::{TransferLimits, chunk_checksum, part};
 use crate::snapshot::chunker::SnapshotStream;
 use crate::types::codec::{invalid_data, vote_from_peer, vote_to_peer};
 use crate::types::{NodeId, TypeConfig, Vote};
-
-/// First and longest pause before a reconnect. It doubles after each failure.
-const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
-const RECONNECT_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// Connects to the receiver of a snapshot.
 #[tonic::async_trait]
@@ -114,7 +109,9 @@ impl<'a> SnapshotSender<'a> {
     /// If the receiver never responds, this fails after the first connection: openraft pauses between calls,
     /// and a snapshot that waits for a stopped member would keep obsolete files.
     pub(crate) async fn run(mut self) -> Result<Vote, StreamingError<TypeConfig>> {
-        let mut pause = RECONNECT_PAUSE;
+        let longest_pause = self.limits.timeouts.keep_alive;
+        let first_pause = longest_pause / 8;
+        let mut pause = first_pause;
         loop {
             let status = match self.run_connection().await {
                 Ok(vote) => {
@@ -129,7 +126,7 @@ impl<'a> SnapshotSender<'a> {
             };
             // Logged once until there is progress again, so that an outage does not flood the log.
             if self.failing_since.is_none() {
-                pause = RECONNECT_PAUSE;
+                pause = first_pause;
                 tracing::warn!(
                     peer = self.client.target(),
                     transfer_id = self.header.transfer_id,
@@ -144,7 +141,7 @@ impl<'a> SnapshotSender<'a> {
                 return Err(self.no_progress());
             }
             sleep(pause).await;
-            pause = (pause * 2).min(RECONNECT_PAUSE_MAX);
+            pause = (pause * 2).min(longest_pause);
         }
     }
 

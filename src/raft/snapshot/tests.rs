@@ -68,7 +68,7 @@ pub(crate) fn network(limits: TransferLimits) -> NetworkFactory {
         limits,
         nezha_transport::Dialer::default(),
         PurgeLimit::new(0),
-        crate::leadership::contact::LeaderContact::new(&openraft::Config::default()),
+        crate::leadership::contact::LeaderContact::new(crate::Timing::default()),
     )
 }
 

@@ -99,6 +99,11 @@ pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Typ
 /// Snapshot metadata.
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 
+/// Whether member `id` is a voter.
+pub fn is_voter(membership: &StoredMembership, id: NodeId) -> bool {
+    membership.voter_ids().any(|voter| voter == id)
+}
+
 /// Whether the voters for which `is_included` returns true are a majority; during a change, of both the old
 /// and the new voters.
 pub fn is_quorum(membership: &StoredMembership, is_included: impl Fn(NodeId) -> bool) -> bool {

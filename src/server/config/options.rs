@@ -19,7 +19,7 @@ use super::{MIB, VALUE_BYTES_CEILING};
 /// Default log level. openraft logs a warning at each attempt to reach an unreachable member; `raft` limits
 /// the rate of its own warning.
 pub(super) const LOG_LEVEL: &str = "info,openraft=warn,openraft::replication=error,\
-    openraft::core::heartbeat=error,openraft::engine::handler::replication_handler=error";
+    openraft::core=error,openraft::engine::handler::replication_handler=error";
 
 // If a default depends on other options, the field is 0 or empty until `check.rs` has computed it. That file
 // also computes the fields that are no options. The doc comments of all other fields are the help texts.

@@ -17,7 +17,6 @@ use super::call_context::{CUT_OFF, CallContext, LEADER_REVISION, Origin, REQUEST
 use super::leader_connection::{LARGE_MESSAGE_BYTES, LeaderConnection};
 use super::methods::{Access, ETCD_CLUSTER_SERVICE};
 use super::peer_call::{self, PeerCallError, cut_off};
-use super::read_point::LEADER_WAIT;
 use super::relay::Relay;
 use super::write_stream;
 use crate::memory::admission::{FORWARDED_WINDOW_BYTES, PermitSlot};
@@ -41,7 +40,7 @@ impl Forwarder {
         raft: RaftHandle,
         dialer: Dialer,
     ) -> Self {
-        let connection = LeaderConnection::new(dialer.clone(), raft.identity().clone());
+        let connection = LeaderConnection::new(dialer.clone(), raft.timing(), raft.identity().clone());
         Self {
             relay: Relay::new(responder.name.clone(), raft.clone(), dialer),
             responder,
@@ -121,7 +120,8 @@ impl Forwarder {
         if access == Access::LeaderWrite && attempt.path.starts_with(ETCD_CLUSTER_SERVICE) {
             // etcdctl 3.4 prints the variables of a new member from the local list of this member. The wait
             // fails if the change has removed this member or the leader.
-            let wait = LEADER_WAIT.min(call.deadline.duration_since(Instant::now()) / 2);
+            let time_left = call.deadline.duration_since(Instant::now());
+            let wait = self.raft.timing().leader_wait().min(time_left / 2);
             let _ = tokio::time::timeout(wait, Box::pin(self.raft.read_barrier())).await;
         }
         Ok(Admitted(response, slot.take()))

@@ -12,13 +12,6 @@ use super::call_context::CallContext;
 use super::refusal::refusal_error;
 use crate::node_state::{LeaderInfo, Readiness};
 
-/// Maximum time for which a call of the etcd API waits until its member has started, and again until there is
-/// a leader. etcd waits too, so its clients do not repeat writes. Longer than a normal election, and shorter
-/// than Patroni's timeout of 1.7 s.
-pub const LEADER_WAIT: Duration = Duration::from_millis(1500);
-/// Maximum time for which other calls are repeated at a leader that does not serve them. The members need it
-/// to notice that its process has ended.
-const RETRY_WAIT: Duration = Duration::from_millis(200);
 /// Shortest and longest pause before a call is repeated at the same leader.
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_millis(50);
@@ -28,6 +21,8 @@ pub struct LeaderSearch {
     started: Instant,
     /// The leader before the last attempt.
     pub info: Arc<LeaderInfo>,
+    /// End of the first failed attempt at this leader.
+    failing_since: Option<Instant>,
     /// Doubles with each attempt at the same leader.
     pause: Duration,
 }
@@ -83,25 +78,26 @@ impl Readiness {
         LeaderSearch {
             started: Instant::now(),
             info: self.responder.leader_info(),
+            failing_since: None,
             pause: RETRY_PAUSE_MIN,
         }
     }
 
     /// Waits until the next attempt of a call may find a leader. Returns `false` if the call waits no longer.
     ///
-    /// Each call waits while this member [expects a leader](Readiness::expects_leader), and a call of the
-    /// etcd API for up to [`LEADER_WAIT`] in any case.
+    /// Each call waits while this member [expects a leader](Readiness::expects_leader) or may be losing one,
+    /// and a call of the etcd API for up to [`nezha_raft::Timing::leader_wait`] in any case.
     pub async fn wait_for_leader(&self, call: &CallContext, search: &mut LeaderSearch) -> bool {
         let (changed, now) = (self.leader_changed.notified(), Instant::now());
         let info = self.responder.leader_info();
         let has_leader = info.leader.is_some();
         let is_new = has_leader && info != search.info;
-        let until = if call.may_forward() && (is_new || self.expects_leader()) {
+        let failing_since = *search.failing_since.get_or_insert(now);
+        let may_change = has_leader && self.may_replace_leader(failing_since);
+        let until = if call.may_forward() && (is_new || may_change || self.expects_leader()) {
             call.deadline
         } else if call.waits_for_leader() {
-            search.started + LEADER_WAIT
-        } else if call.may_forward() && has_leader {
-            search.started + RETRY_WAIT
+            search.started + self.raft.timing().leader_wait()
         } else {
             now
         };
@@ -114,12 +110,21 @@ impl Readiness {
             let _ = timeout_at(if has_leader { now + search.pause } else { until }, changed).await;
         }
         let info = self.responder.leader_info();
-        search.pause = if info == search.info {
-            (search.pause * 2).min(RETRY_PAUSE_MAX)
+        if info == search.info {
+            search.pause = (search.pause * 2).min(RETRY_PAUSE_MAX);
         } else {
-            RETRY_PAUSE_MIN
-        };
+            search.pause = RETRY_PAUSE_MIN;
+            search.failing_since = None;
+        }
         search.info = info;
         true
+    }
+
+    /// Whether an election may replace the leader that has served no call since `failing_since`. If the
+    /// leader still sends heartbeats, or if this member reaches no majority, the client must try another one.
+    fn may_replace_leader(&self, failing_since: Instant) -> bool {
+        // The last messages of a dead leader may still be on their way.
+        let silent_from = failing_since + self.raft.timing().heartbeat;
+        self.raft.may_reach_majority() && !self.raft.has_heard_leader_since(silent_from)
     }
 }

@@ -99,7 +99,7 @@ impl Tasks {
         spawn(upgrade::run(raft.clone(), node.node_id, store.clone()));
         spawn(node.token_keys.clone().run());
         spawn(become_ready(node.clone(), config.initial_cluster_state.clone()));
-        spawn(Leadership::new(config, node.clone(), writes.clone()).run());
+        spawn(Leadership::new(node.clone(), writes.clone()).run());
         spawn(self.auto_membership.clone().run());
         // A simulation has its own comparison of the replicas. The pauses of a scrub depend on real time.
         if !store.executor().is_simulated() {

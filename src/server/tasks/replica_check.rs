@@ -29,9 +29,6 @@ const CLEARING_INTERVAL: Duration = Duration::from_millis(100);
 /// Keys, changes of the history, and rows of the system table per range. Values are not read, because
 /// checksums protect them.
 const RANGE_KEYS: u64 = 20_000;
-/// Timeouts of connecting to a member, and of its hash.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-const HASH_TIMEOUT: Duration = Duration::from_secs(6);
 /// Delay after an attempt in which missing hashes prevent a majority. A member may only be restarting.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -161,8 +158,8 @@ impl Comparison {
             .map(|other| other.name.as_str())
             .collect();
         let consequence = if is_minority {
-            "they are the majority, so this member serves no reads. Next: replace this member, see \
-             docs/operating/recovery.md"
+            "they are the majority, so this member serves no reads. Next: if `kvctl status` shows that they \
+             are healthy, replace this member, see docs/operating/recovery.md"
         } else {
             "no majority shows which are correct. Next: keep all data directories, start all members, and \
              run `kvctl check replicas`"
@@ -253,11 +250,14 @@ impl ReplicaCheck {
     }
 
     async fn hash_of(&self, member: &MemberInfo, request: HashRequest) -> HashResult {
+        let timing = self.node.raft.timing();
         let connecting = member_client::connect(&self.dialer, &self.node.raft, member);
-        let Ok(Ok(mut client)) = timeout(CONNECT_TIMEOUT, connecting).await else {
+        let Ok(Ok(mut client)) = timeout(timing.outage(), connecting).await else {
             return Err(None);
         };
-        let response = timeout(HASH_TIMEOUT, client.hash(request)).await.or(Err(None))?;
+        let response = timeout(timing.attempt_timeout(), client.hash(request))
+            .await
+            .or(Err(None))?;
         Ok(response
             .map_err(|status| ApiError::from_status(&status).reason)?
             .into_inner())
@@ -267,8 +267,8 @@ impl ReplicaCheck {
 impl Replicas for ReplicaCheck {
     type Error = Option<Reason>;
 
-    /// The index can thus be as far ahead as a connection may take.
-    const INDEX_TIMEOUT: Duration = CONNECT_TIMEOUT.saturating_mul(2);
+    /// The index can thus be a second ahead, which is enough to connect to a distant member.
+    const INDEX_TIMEOUT: Duration = Duration::from_secs(2);
 
     async fn applied_index(&self) -> u64 {
         self.node.raft.metrics().committed
@@ -280,7 +280,8 @@ impl Replicas for ReplicaCheck {
             .iter()
             .filter(|member| member.voter && member.id != self.node.node_id);
         let theirs = join_all(others.map(|member| self.hash_of(member, request.clone())));
-        let (ours, mut results) = tokio::join!((self.own_hash)(request.clone(), HASH_TIMEOUT), theirs);
+        let ours = (self.own_hash)(request.clone(), self.node.raft.timing().attempt_timeout());
+        let (ours, mut results) = tokio::join!(ours, theirs);
         results.insert(0, ours.map_err(|error| error.reason));
         if !self.is_final(&results) {
             sleep(RETRY_DELAY).await;

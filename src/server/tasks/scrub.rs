@@ -25,8 +25,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(3600);
 const WORK_TIME: Duration = Duration::from_millis(1);
 const PAUSE_FACTOR: u32 = 19;
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// Timeout of the calls to another member.
-const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the scrubs of one node, one at a time.
 pub struct Scrubber {
@@ -164,8 +162,9 @@ impl VoterScrubs {
     /// Checks that all `voters` have ended a scrub since the first call for `corrupt`, and starts the missing
     /// ones. The caller must then check their marks.
     pub(super) async fn check(&self, corrupt: &MemberInfo, voters: &[&MemberInfo]) -> Result<(), String> {
+        let limit = self.local.node.raft.timing().outage();
         let checks = voters.iter().map(async |voter| {
-            let state = match tokio::time::timeout(CALL_TIMEOUT, self.has_ended(corrupt.id, voter)).await {
+            let state = match tokio::time::timeout(limit, self.has_ended(corrupt.id, voter)).await {
                 Ok(Some(true)) => return Ok(()),
                 Ok(Some(false)) => "has not completed it yet",
                 Ok(None) | Err(_) => "does not respond",

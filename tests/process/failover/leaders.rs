@@ -10,7 +10,7 @@ use nezha_jepsen::cluster::{Cluster, Network, SERVING_PATIENCE, block_on, eventu
 use super::write_ids::wait_for_ids;
 use crate::operations::monitoring::http;
 
-async fn term(cluster: &Cluster, i: usize) -> u64 {
+pub async fn term(cluster: &Cluster, i: usize) -> u64 {
     cluster.status(i).await.header.unwrap().term
 }
 

@@ -15,7 +15,7 @@ use crate::types::{MemberAddrs, NodeId, Vote};
 impl NetworkFactory {
     /// Returns whether a member responds and belongs to an initialized cluster.
     pub(crate) async fn is_reachable(&self, target: NodeId, node: &MemberAddrs) -> bool {
-        let addr = self.identity.addr_of(target).unwrap_or(node.peer_addr.clone());
+        let addr = self.current_addr(target, node);
         self.is_reachable_at(target, &addr).await
     }
 
@@ -28,7 +28,7 @@ impl NetworkFactory {
 
     /// Requests the feature level and the free space of a member. Both are 0 if it does not respond.
     pub(crate) async fn describe(&self, target: NodeId, node: &MemberAddrs) -> peer::IdentifyResponse {
-        let addr = self.identity.addr_of(target).unwrap_or(node.peer_addr.clone());
+        let addr = self.current_addr(target, node);
         self.identify(target, &addr).await.unwrap_or_default()
     }
 
@@ -46,6 +46,11 @@ impl NetworkFactory {
         Ok(response.map_err(|status| status.code())?.into_inner().record)
     }
 
+    /// The member may have moved since the membership recorded its address.
+    fn current_addr(&self, target: NodeId, node: &MemberAddrs) -> String {
+        self.identity.addr_of(target).unwrap_or(node.peer_addr.clone())
+    }
+
     async fn identify(&self, target: NodeId, addr: &str) -> Option<peer::IdentifyResponse> {
         let call = self.connections.identify(target, addr, ConnectionClass::Control);
         timeout(self.links.response_wait(target), call).await.ok()?.ok()
@@ -53,7 +58,7 @@ impl NetworkFactory {
 
     /// Returns whether the peer port of a member refuses connections.
     pub(crate) async fn is_refused_by(&self, target: NodeId, node: &MemberAddrs) -> bool {
-        let addr = self.identity.addr_of(target).unwrap_or(node.peer_addr.clone());
+        let addr = self.current_addr(target, node);
         // On a shared channel, each earlier call would first need a round trip for its own refusal.
         let call = self.connections.identify_on_new(target, &addr);
         let response = timeout(self.links.response_wait(target), call).await;

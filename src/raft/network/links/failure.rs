@@ -68,7 +68,8 @@ impl Failure {
         } else {
             Cause::NotReady
         };
-        let Some(error) = lookup_error else {
+        // If the member itself has responded, its address is correct.
+        let Some(error) = lookup_error.filter(|_| cause != Cause::NotReady) else {
             return Self { cause, text };
         };
         let text = if text == error {

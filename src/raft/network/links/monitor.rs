@@ -21,7 +21,7 @@ use crate::network::identity::PeerIdentity;
 use crate::network::read_calls::ReadCalls;
 use crate::state_machine::Raft;
 use crate::timing::Timing;
-use crate::types::{NodeId, StoredMembership};
+use crate::types::{NodeId, StoredMembership, is_voter};
 
 /// Probes the links. Cheap to clone.
 #[derive(Clone)]
@@ -164,8 +164,4 @@ impl LinkMonitor {
         };
         let _ = self.raft.append_entries(heartbeat).await;
     }
-}
-
-fn is_voter(membership: &StoredMembership, id: NodeId) -> bool {
-    membership.voter_ids().any(|voter| voter == id)
 }

@@ -139,7 +139,7 @@ impl Links {
         let outage = link.outage();
         link.has_worked = true;
         if link.failures.remove(&probe).is_some() && probe == Probe::Open {
-            // Both kinds have failed for the same reason, or the next probe shows the difference.
+            // New connections have probably recovered too. If not, their next probe fails again.
             link.failures.clear();
         }
         if let Some((duration, _)) = outage
@@ -214,12 +214,14 @@ impl Links {
 
     /// Whether the links of this member make it a bad leader. Raft itself replaces a leader that reaches no
     /// majority.
-    pub(crate) fn prevent_leading(&self) -> bool {
+    pub(crate) fn are_too_few_to_lead(&self) -> bool {
         if self.is_uncallable() {
             return true;
         }
         let state = self.state.lock();
-        let works = |id| state.links.get(&id).is_none_or(|link| link.reported.is_none());
+        // The open connections are enough to replace a leader that hangs or stops.
+        let is_down = |link: &Link| link.reported.is_some() && link.failures.contains_key(&Probe::Open);
+        let works = |id| !state.links.get(&id).is_some_and(is_down);
         !state.is_leader && !is_quorum(&state.membership, works)
     }
 

@@ -72,11 +72,11 @@ async fn a_link_is_broken_if_only_its_open_connection_works() {
         respond(&links, Probe::Open, 2, &[]);
         assert!(links.responds(2) && links.unreachable_ids() == [2]);
         assert_eq!(links.statuses()[0].outage.is_some(), is_reported);
-        assert_eq!(links.prevent_leading(), is_reported);
+        assert!(!links.are_too_few_to_lead());
         sleep(Timing::default().outage()).await;
     }
     respond(&links, Probe::New, 2, &[]);
-    assert!(links.statuses()[0].outage.is_none() && !links.prevent_leading());
+    assert!(links.statuses()[0].outage.is_none() && !links.are_too_few_to_lead());
 }
 
 #[tokio::test(start_paused = true)]
@@ -85,6 +85,7 @@ async fn a_member_that_has_not_started_yet_is_reported_later() {
     for is_reported in [false, false, true] {
         links.record_failure(Probe::Open, 2, silence());
         assert!(!links.responds(2));
+        assert_eq!(links.are_too_few_to_lead(), is_reported);
         assert_eq!(links.statuses()[0].outage.is_some(), is_reported);
         sleep(Timing::default().attempt_timeout() / 2).await;
     }

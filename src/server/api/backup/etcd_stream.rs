@@ -38,8 +38,6 @@ const BLOB_BYTES: usize = 256 << 10;
 const RUN_BYTES: usize = 4 << 20;
 /// The largest database that etcd recommends.
 const ETCD_BYTES_MAX: u64 = 8 << 30;
-/// Time without a leader after which a member sends its own state. It allows for repeated elections.
-const MAJORITY_WAIT: Duration = Duration::from_secs(4);
 /// Pause between two attempts to reach a leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -90,7 +88,7 @@ async fn catch_up(responder: &Responder, readiness: &Readiness, call: &CallConte
             // Fails immediately if this member may serve no read at all.
             readiness.wait_readable(true, call).await?;
         }
-        if Instant::now() >= attempt.deadline.min(now + MAJORITY_WAIT) {
+        if Instant::now() >= attempt.deadline.min(now + readiness.raft.timing().outage()) {
             if has_leader {
                 return Err(error);
             }

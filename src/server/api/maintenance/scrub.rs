@@ -20,8 +20,8 @@ impl MaintenanceHandler {
         let describe = |found: nezha_store::CorruptFile| {
             let (is_of_index, missing) = (marks.is_of_index(&found), found.missing);
             let advice = if is_of_index {
-                "The index cannot be repaired. Next: if the other members have no errors, replace this one \
-                 (docs/operating/recovery.md); --auto-membership does so automatically"
+                "The index cannot be repaired. Next: if the other members are a healthy majority, replace \
+                 this one (docs/operating/recovery.md); --auto-membership does so automatically"
             } else if missing.count == 0 {
                 "The member repairs the file automatically, unless gc is paused, the disk is full, or the \
                  cluster cannot commit"

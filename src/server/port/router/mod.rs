@@ -23,7 +23,6 @@ use tonic::{Code, Status};
 
 use crate::api::{Services, etcd};
 use crate::gate::call_context::{ENCODING, Origin, admission_deadline, is_etcd};
-use crate::gate::read_point::LEADER_WAIT;
 use crate::http::endpoints::HttpEndpoints;
 use crate::http::gateway::{self, Gateway};
 use crate::http::ui::StatusPage;
@@ -39,9 +38,9 @@ pub use peer::PeerRouter;
 
 /// Interval at which calls check if this member has started.
 const START_INTERVAL: Duration = Duration::from_millis(20);
-/// Time after the start of the services in which calls of the etcd API wait for the first leader, even those
-/// that need none.
-const FIRST_LEADER_WAIT: Duration = Duration::from_secs(3);
+/// Maximum time for which a call of the etcd API waits until this member has started. Shorter than Patroni's
+/// timeout of 1.7 s.
+const START_WAIT: Duration = Duration::from_millis(1500);
 
 /// Header with the encodings that the client accepts.
 const ACCEPT_ENCODING: &str = "grpc-accept-encoding";
@@ -151,7 +150,7 @@ impl Router {
     fn is_started(&self) -> bool {
         self.open.get().is_some_and(|open| {
             let node = &open.services.node;
-            open.since.elapsed() >= FIRST_LEADER_WAIT
+            open.since.elapsed() >= node.raft.timing().outage()
                 || node.readiness.is_ready() && node.responder.leader_info().leader.is_some()
         })
     }
@@ -169,7 +168,7 @@ impl Router {
                 tokio::time::sleep(START_INTERVAL).await;
             }
         };
-        let _ = tokio::time::timeout(LEADER_WAIT, wait).await;
+        let _ = tokio::time::timeout(START_WAIT, wait).await;
     }
 
     fn serve(&mut self, request: Request<Body>, origin: Origin) -> ResponseFuture {

@@ -8,6 +8,7 @@
 //!   one of its keep-alives waits for that.
 //! - A new leader gives each lease its whole TTL, or the remaining time of its last checkpoint, and one
 //!   election timeout. So does a leader that regains its majority: no keep-alive was acknowledged without it.
+//! - A leader also restarts all timers after a stall of apply, in which it refuses keep-alive streams.
 //! - After a pause of the process, every lease is extended by the pause: its keep-alives may still wait in
 //!   the sockets.
 //! - No lease expires during an import. At its end, the leader loads all leases as after an election.
@@ -98,7 +99,7 @@ impl LessorState {
         self.timers.renew(id, lease, now);
     }
 
-    /// Forgets all timers, because this member does not lead a majority.
+    /// Forgets all timers, because this member does not lead a majority, or cannot apply.
     fn stop(&mut self) {
         (self.term, self.is_loaded) = (None, false);
         self.timers.clear();
@@ -134,7 +135,7 @@ impl Lessor {
             }
             LEASES.set(self.lease_count() as i64);
             let import = self.store.import_state();
-            if !metrics.is_leader() {
+            if !metrics.is_leader() || self.raft.health().apply_stall.is_some() {
                 planted!("lease-local-clock" => self.measure_as_follower().await; continue);
                 let mut state = self.state.lock();
                 state.stop();
