@@ -229,9 +229,10 @@ impl Invariants {
             format!("R12: applied index decreased from {} to {applied}", seen.applied)
         });
         let mut ids = store.log().log_ids(seen.applied + 1..applied.index + 1);
-        // After a snapshot, the log may lack the entry.
-        if ids.last().is_none_or(|id| id.index < applied.index) {
-            ids.push(applied);
+        // Between the install of a snapshot and the purge, the log may lack the entry, and may still have
+        // entries of a deposed leader. The member has not applied those.
+        if ids.last() != Some(&applied) {
+            ids = vec![applied];
         }
         for id in ids {
             if id.index == self.model.applied() + 1 {

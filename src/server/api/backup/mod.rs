@@ -116,7 +116,7 @@ impl BackupHandler {
         let permit = call.reserve(CHUNK_BYTES as u64).await?;
         let (responder, store, first) = (self.responder.clone(), self.store.clone(), request.first_index);
         let read = self.readers.run(&call, move || {
-            let end = request.last_index.min(store.applied_index()) + 1;
+            let end = request.last_index.min(last_applied_in_log(&store)) + 1;
             let read = store.log().entries(first..end, CHUNK_BYTES as u64);
             let failed =
                 |error| responder.local_store_error(&StoreError::log(&store.data().log_dir(), error));
@@ -172,4 +172,12 @@ impl BackupHandler {
         let header = Some(self.responder.header(result.revision));
         Ok(RecordBackupResponse { header })
     }
+}
+
+/// Returns the applied index, or 0 if the log lacks that entry. Between the install of a snapshot and the
+/// purge, the log may still have entries of a deposed leader, which must not reach a backup.
+fn last_applied_in_log(store: &Store) -> u64 {
+    let applied = store.index().state().applied;
+    let in_log = applied.filter(|id| store.log().log_ids(id.index..id.index + 1).contains(id));
+    in_log.map_or(0, |id| id.index)
 }
