@@ -19,6 +19,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// Waits until a part of the data directory is gone, and returns the error that ends the node.
 pub(super) async fn wait_lost(store: Arc<Store>) -> NodeError {
     let log_dir = store.data().log_dir();
+    #[expect(clippy::disallowed_methods, reason = "only pins the inode of a directory")]
     let original = match File::open(&log_dir) {
         Ok(original) => Arc::new(original),
         Err(source) => {

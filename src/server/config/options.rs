@@ -16,10 +16,9 @@ use super::restore::RestoreOptions;
 use super::tls::{PortTls, TlsOptions};
 use super::{MIB, VALUE_BYTES_CEILING};
 
-/// Default log level. openraft logs a warning at each attempt to reach an unreachable member; `raft` limits
-/// the rate of its own warning.
-pub(super) const LOG_LEVEL: &str = "info,openraft=warn,openraft::replication=error,\
-    openraft::core=error,openraft::engine::handler::replication_handler=error";
+/// Default log level. openraft warns at each attempt to reach an unreachable member, and at late responses in
+/// a healthy cluster. `raft` logs each outage once.
+pub(super) const LOG_LEVEL: &str = "info,openraft=error";
 
 // If a default depends on other options, the field is 0 or empty until `check.rs` has computed it. That file
 // also computes the fields that are no options. The doc comments of all other fields are the help texts.
@@ -202,7 +201,7 @@ pub struct Config {
     /// Format of log lines on stderr
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     pub log_format: LogFormat,
-    /// Log level, or target=level,... [default: info, for openraft warn]
+    /// Log level, or target=level,... [default: info, for openraft error]
     #[arg(long, value_name = "LEVEL", default_value = LOG_LEVEL, hide_default_value = true)]
     pub log_level: String,
     /// TOML file with any of these options, named without the leading dashes

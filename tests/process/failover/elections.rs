@@ -85,8 +85,8 @@ fn a_transfer_to_a_lagging_voter_does_not_stop_writes_until_it_has_caught_up() {
             let leader = cluster.leader().await;
             let (lagging, conn) = ((leader + 1) % 3, cluster.nodes[leader].conn());
             network.limit_bandwidth(leader, lagging, Some(20_000)).unwrap();
-            for _ in 0..200 {
-                conn.put("key", "v".repeat(5_000)).await.unwrap();
+            for _ in 0..80 {
+                conn.put("key", "v".repeat(10_000)).await.unwrap();
             }
             conn.transfer_leader(&cluster.nodes[lagging].name)
                 .await
