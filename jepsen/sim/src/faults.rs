@@ -101,6 +101,10 @@ impl Runner<'_> {
                 duration,
             } => {
                 let position = self.resolve(*target);
+                if !self.alive[position] {
+                    // A killed process may have left an unsynced write, which a later power cut could tear.
+                    self.hosts[position].crash(CrashKind::PowerCut);
+                }
                 self.cut_power_of_all(*downtime);
                 if let Some(detail) = self.hosts[position].corrupt_last_write() {
                     self.must_not_start[position] = true;
