@@ -194,6 +194,11 @@ impl Peers {
         }
     }
 
+    /// Whether this member has ever announced a start to another member.
+    pub fn has_announced_start(&self) -> bool {
+        self.lock().peers.values().any(|peer| peer.own_sent > 0)
+    }
+
     /// Returns id and peer address of all members that have announced a start, including former members.
     pub fn addrs(&self) -> Vec<(u64, String)> {
         let known = self.lock();

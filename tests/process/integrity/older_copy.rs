@@ -111,14 +111,6 @@ fn a_copy_of_a_running_member_is_refused() {
 #[test]
 fn a_copy_cannot_end_the_original() {
     let mut cluster = Cluster::new(3).plaintext().start_and_serve();
-    // A member protects only a start that it has recorded, as it must before it replicates to the original.
-    block_on(async {
-        for leader in [0, 1] {
-            cluster.transfer_leader(leader, leader).await;
-            cluster.nodes[leader].conn().put_surely("a", "0").await;
-            cluster.wait_caught_up().await;
-        }
-    });
     let clone = cluster.describe_joiner();
     let [.., original, second] = &mut cluster.nodes[..] else {
         unreachable!()

@@ -184,13 +184,11 @@ impl CopyGuard {
         identity: &Arc<PeerIdentity>,
         start: &AnnounceStartRequest,
     ) -> Result<(), Status> {
-        let recorded = identity.recorded_addrs(start.node_id);
-        // The first start of a member supersedes none. A member with a lower id may have run before this one
-        // was added.
-        let is_first = identity.peers.starts(start.node_id).recorded == 0 && start.node_id > identity.node_id;
-        if is_first || recorded.is_empty() {
+        // The first start of a member supersedes none.
+        if start.is_first_start && identity.peers.starts(start.node_id).recorded == 0 {
             return Ok(());
         }
+        let recorded = identity.recorded_addrs(start.node_id);
         let verdict = self.find_or_spawn(identity, start, recorded).await;
         if let Err(status) = &verdict
             && status.code() == tonic::Code::AlreadyExists

@@ -47,6 +47,7 @@ pub(super) struct Handshake {
     name: String,
     dir: String,
     token_ttl_ms: u64,
+    is_first_start: bool,
     /// `None` unless this token has created the cluster: a member that has joined needs none.
     cluster_token: Option<String>,
     /// Held while a member records this start. Two addresses may lead to it, and a second number would
@@ -59,6 +60,7 @@ impl Handshake {
         let is_initial = configured_hash(config) == Some(Identity::config_hash_of(identity.cluster_id));
         Self {
             addresses: Arc::new(Addresses::new(caller.clone(), identity.clone(), config)),
+            is_first_start: !identity.peers.has_announced_start(),
             caller,
             identity,
             name: config.name.clone(),
@@ -96,6 +98,7 @@ impl Handshake {
             run_id: self.identity.run_id,
             peer_addr: self.addresses.peer_addr(),
             token_ttl_ms: self.token_ttl_ms,
+            is_first_start: self.is_first_start,
             ..AnnounceStartRequest::default()
         }
     }
