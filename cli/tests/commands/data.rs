@@ -1,6 +1,7 @@
 //! Goal: put, get, del and scan have the documented output and exit codes.
 //! Method: the real binary against a real kvd.
 
+use crate::load::{load, row};
 use crate::support::{Kvd, Server, command};
 
 #[test]
@@ -264,4 +265,22 @@ fn closed_stdout_keeps_the_exit_code_and_ends_a_watch() {
         let output = child.wait_with_output().unwrap();
         assert_eq!(output.status.code(), Some(code), "{args:?}: {output:?}");
     }
+}
+
+#[test]
+fn del_splits_a_range_above_the_limit() {
+    let server = Kvd::start();
+    // The longest keys exceed the limit of 128 MiB with the fewest rows.
+    let padding = "x".repeat(8185);
+    let rows = (0..16_385).map(|n| row(&format!("a/{n:05}{padding}"), ""));
+    load(&server, rows);
+    server.insert(&[("a0", "kept")]);
+    let output = server.run(&["del", "--prefix", "a/", "--timeout", "120s"]);
+    output.is(0, "16385\n");
+    assert!(
+        output.stderr.contains("not atomic\ndeleted 10000 keys so far"),
+        "{}",
+        output.stderr
+    );
+    server.run(&["del", "--all", "--timeout", "120s"]).is(0, "1\n");
 }

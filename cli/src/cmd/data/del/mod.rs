@@ -1,3 +1,5 @@
+mod parts;
+
 use clap::Args;
 use nezha_api::etcd::{DeleteRangeRequest, RangeRequest};
 use nezha_api::prefix_range;
@@ -22,6 +24,7 @@ Examples:
   kvctl del --all
 
 Prints the number of deleted keys. --prefix, --range and --all delete atomically.
+Above 1,000,000 keys or 128 MiB of keys, they print a warning and delete in parts, which is not atomic.
 They print the command that undoes the delete to stderr, if the history has the values.
 An empty prefix, or a range with an empty KEY or END, needs a confirmation or --all. Exits with 2 if it
 cannot ask.
@@ -103,10 +106,7 @@ async fn delete_range(context: &Context, key: Vec<u8>, args: DelArgs) -> Result<
         _ => {}
     }
     let prefix = common_prefix(&request);
-    let response = context.client.delete_range(request).await?;
-    let revision = response
-        .header
-        .map_or(0, |header| header.revision.cast_unsigned());
+    let (response, revision) = parts::delete(context, request).await?;
     let json = DelJson {
         succeeded: true,
         deleted: response.deleted.cast_unsigned(),

@@ -1,0 +1,101 @@
+//! Deletes a range in parts, if it has too many keys for one request.
+
+use std::time::{Duration, Instant};
+
+use nezha_api::errors::Reason;
+use nezha_api::etcd::{DeleteRangeRequest, DeleteRangeResponse};
+use nezha_api::v1::ScanRequest;
+use nezha_client::ClientError;
+use nezha_support::errln;
+use prost::bytes::Bytes;
+
+use crate::context::Context;
+
+/// Number of keys in a part. It delays other writes only briefly, and fits the limit with the longest keys.
+const PART_KEYS: u64 = 10_000;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Deletes a range, atomically if possible. Returns the last response with the total number of keys, and the
+/// revision of the first one.
+pub(super) async fn delete(
+    context: &Context,
+    request: DeleteRangeRequest,
+) -> Result<(DeleteRangeResponse, u64), ClientError> {
+    match context.client.delete_range(request.clone()).await {
+        Ok(response) => {
+            let revision = revision_of(&response);
+            Ok((response, revision))
+        }
+        Err(error) if has_too_many_keys(&error) => {
+            errln!("warning: too many keys for one request; deleting in parts, which is not atomic");
+            let result = delete_in_parts(context, request).await;
+            result.inspect_err(|_| errln!("{}", context.progress.text().unwrap_or_default()))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Other limits have the same reason, and must not cost the atomicity.
+fn has_too_many_keys(error: &ClientError) -> bool {
+    error.api_error().is_some_and(|error| {
+        error.reason == Some(Reason::LimitExceeded) && error.message.contains("too many keys")
+    })
+}
+
+/// Passes over the range once, in ascending order. Keys that other clients write into a finished part stay.
+async fn delete_in_parts(
+    context: &Context,
+    mut rest: DeleteRangeRequest,
+) -> Result<(DeleteRangeResponse, u64), ClientError> {
+    let (mut deleted, mut first_revision) = (0, u64::MAX);
+    let mut report_at = Instant::now();
+    context.progress.set("no key was deleted".to_owned());
+    loop {
+        let next = start_of_next_part(context, &rest).await?;
+        let progress = format!("at least {deleted} keys were deleted; repeat the command to delete the rest");
+        context.progress.set(progress);
+        let part = DeleteRangeRequest {
+            range_end: next.as_ref().unwrap_or(&rest.range_end).clone(),
+            ..rest.clone()
+        };
+        let response = context.client.delete_range(part).await?;
+        deleted += response.deleted;
+        first_revision = first_revision.min(revision_of(&response));
+        let Some(next) = next else {
+            return Ok((DeleteRangeResponse { deleted, ..response }, first_revision));
+        };
+        rest.key = next;
+        if Instant::now() >= report_at {
+            errln!("deleted {deleted} keys so far");
+            report_at = Instant::now() + PROGRESS_INTERVAL;
+        }
+    }
+}
+
+/// Returns the key that follows the first [`PART_KEYS`] keys of `range`, if there is one.
+async fn start_of_next_part(
+    context: &Context,
+    range: &DeleteRangeRequest,
+) -> Result<Option<Bytes>, ClientError> {
+    let is_open = range.range_end[..] == [0];
+    let mut scan = context.client.scan(ScanRequest {
+        start: range.key.clone(),
+        end: if is_open {
+            Bytes::new()
+        } else {
+            range.range_end.clone()
+        },
+        keys_only: true,
+        limit_rows: PART_KEYS + 1,
+        ..ScanRequest::default()
+    });
+    while scan.next().await?.is_some() {}
+    let position = scan.position();
+    Ok((position.rows > PART_KEYS).then(|| position.resume_key.clone()))
+}
+
+fn revision_of(response: &DeleteRangeResponse) -> u64 {
+    response
+        .header
+        .map_or(0, |header| header.revision.cast_unsigned())
+}
