@@ -7,4 +7,5 @@ pub mod neighbour;
 pub mod nemesis;
 pub mod report;
 pub mod run;
+pub mod space;
 pub mod workload;

@@ -190,7 +190,14 @@ impl Runner<'_> {
                 let position = self.resolve(*target);
                 self.may_exit[position] |= self.hosts[position].running().is_none();
                 self.hosts[position].disk().fill(FULL_DISK_FREE_BYTES);
-                self.after(*duration, Scheduled::FreeDisk(position));
+                let number = self.recorder.fault(nezha_checker::history::Fault {
+                    kind: name.to_owned(),
+                    members: vec![self.hosts[position].name.clone()],
+                    detail: String::new(),
+                    began: self.recorder.last_invoked_at(),
+                    ended: None,
+                });
+                self.after(*duration, Scheduled::FreeDisk(position, number));
             }
             Fault::SlowDisk {
                 target,

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use nezha_checker::Verdict;
 use nezha_checker::history::History;
+use nezha_jepsen::space;
 use nezha_jepsen::workload::{self, Lease, Recorder, Scan, Workload};
 use nezha_store::HashOptions;
 use nezha_store::index::ScanRange;
@@ -289,6 +290,9 @@ impl Runner<'_> {
             for undecided in &report.undecided {
                 self.violated(format!("undecided: {undecided}"));
             }
+        }
+        if let Some(finding) = space::check(&history, self.conditions.slowdown()) {
+            self.violated(format!("R29: {}", finding.text));
         }
         for operation in &history.operations {
             let text = serde_json::to_string(operation).expect("operations can be written");

@@ -99,7 +99,8 @@ pub(crate) enum Scheduled {
     EndDelay((usize, usize)),
     EndLoss(Vec<(usize, usize)>),
     OpenPorts(IpAddr),
-    FreeDisk(usize),
+    /// Position of the host, and number of the recorded fault.
+    FreeDisk(usize, usize),
     EndSlowDisk(usize),
     EndWrongClock(usize),
     CorrectNames,
@@ -346,7 +347,11 @@ impl<'a> Runner<'a> {
                 }
             }
             Scheduled::OpenPorts(machine) => firewall::open(machine),
-            Scheduled::FreeDisk(position) => self.hosts[position].disk().set_capacity(None),
+            Scheduled::FreeDisk(position, number) => {
+                self.hosts[position].disk().set_capacity(None);
+                let ended = Some(self.recorder.last_invoked_at());
+                self.recorder.change_fault(number, |fault| fault.ended = ended);
+            }
             Scheduled::EndSlowDisk(position) => self.hosts[position].set_disk_speed(DiskSpeed::Normal),
             Scheduled::EndWrongClock(position) => self.hosts[position].set_clock_error(0),
             Scheduled::CorrectNames => net::misdirect(&[]),

@@ -99,6 +99,12 @@ impl Recorder {
         self.operations().len()
     }
 
+    /// Start of the last operation, in nanoseconds. It replaces [`Recorder::now`] for the runner of a
+    /// simulation, which cannot read the clock of the clients.
+    pub fn last_invoked_at(&self) -> u64 {
+        self.operations().last().map_or(0, |operation| operation.invoked)
+    }
+
     /// Whether a write after the first `invoked` operations was acknowledged.
     pub fn has_write_after(&self, invoked: usize) -> bool {
         self.last_write.load(Ordering::Relaxed) > invoked
