@@ -100,7 +100,7 @@ HEAVY_TESTS = r".*::(reads_and_writes_that_return_large_ranges_share_one_budget|
 # The long process tests of disk space, backups and repairs. Without --all, the seed draws one test of each pattern.
 LONG_TESTS = [
     r"disk_space::defrag::(?!a_physical)",
-    r"disk_space::space::(gc_frees_space_on|log_for_a_dead_member|overwrites_stay|writes_are_rejected_with)",
+    r"disk_space::space::(gc_frees_space_on|log_for_a_dead_member|overwrites_stay|writes_continue_with)",
     r"backup::crash_steps::",
     r"backup::(stalled::|continuous::(the_chain|only_files|a_purged)|restore::(three_members|the_option))",
     r"integrity::repair::(a_member_|a_lost_value|a_leader|a_new_leader|corrupt_garbage)",

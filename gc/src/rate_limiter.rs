@@ -1,4 +1,4 @@
-//! Limits the rate of gc copies, and of the data that lagging members receive.
+//! Limits the rate of delayed writes, and of the data that lagging members receive.
 
 use std::time::{Duration, Instant};
 

@@ -23,8 +23,8 @@ mod state_machine;
 mod timing;
 mod types;
 
-pub use handle::status::{MemberDisk, MemberInfo, RaftStatus};
-pub use handle::{Purgeable, RaftHandle};
+pub use handle::RaftHandle;
+pub use handle::status::{MemberInfo, RaftStatus};
 pub use leadership::rank::Handicap;
 pub use log::conflict::EXIT_CONFLICT;
 pub use log::offline_store::OfflineStore;

@@ -47,15 +47,12 @@ pub(crate) fn apply_now(store: Option<&Store>, entries: &[vlog::Entry]) -> io::R
     let Some(store) = store else { return Ok(()) };
     let index = store.index();
     let applied = index.state().applied.map_or(0, |id| id.index);
-    let entries = entries
-        .iter()
-        .filter(|entry| entry.log_id.index > applied)
-        .cloned()
-        .map(with_inline_values)
-        .collect();
-    apply_entries(index.as_ref(), entries, &max_node_id)
-        .map(drop)
-        .map_err(invalid_data)
+    // One at a time, because some requests need their own batch.
+    for entry in entries.iter().filter(|entry| entry.log_id.index > applied) {
+        let batch = vec![with_inline_values(entry.clone())];
+        apply_entries(index.as_ref(), batch, &max_node_id).map_err(invalid_data)?;
+    }
+    Ok(())
 }
 
 /// `apply-before-commit`: removes the entries that are already applied, and responds to their clients.

@@ -13,6 +13,7 @@ use crate::apply::barrier::PauseError;
 use crate::error::StoreError;
 use crate::history::HistoryReader;
 use crate::index::{IndexEntry, IndexView, SYSTEM_END, ScanRange};
+use crate::read::pins::PinRevoked;
 use crate::read::super_version::SuperVersion;
 use crate::system::auth::token_key;
 use crate::txn::{Refusal, check_revision};
@@ -83,6 +84,9 @@ pub enum HashError {
     /// The caller has canceled the hash.
     #[error("canceled")]
     Canceled,
+    /// The disk is short, and the hash has lost its pin.
+    #[error(transparent)]
+    Revoked(#[from] PinRevoked),
     /// A read failed.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -136,7 +140,7 @@ impl Store {
     /// Calls `keep_going` before each key and regularly while it waits for the index, and stops when that
     /// returns false.
     ///
-    /// Errors: `AlreadyApplied`, `NotApplied`, `Canceled`; `Corruption` with file and offset.
+    /// Errors: `AlreadyApplied`, `NotApplied`, `Canceled`, `Revoked`; `Corruption` with file and offset.
     /// Blocking: waits for the index and reads the range. Memory: one value.
     pub fn hash(
         &self,
@@ -155,6 +159,7 @@ impl Store {
                 PauseError::Canceled => HashError::Canceled,
             })?);
         }
+        let pin = self.reader_pins().register("hash");
         let super_version = self.super_version();
         let hashed = super_version.index().with_view(|view| {
             // The view has pinned the state.
@@ -165,8 +170,12 @@ impl Store {
                 return Err(HashError::AlreadyApplied { applied });
             }
             let keep_going = RefCell::new(keep_going);
-            hash_view(&super_version, view, options, &|| !keep_going.borrow_mut()())
+            let is_canceled = || pin.is_revoked() || !keep_going.borrow_mut()();
+            hash_view(&super_version, view, options, &is_canceled)
         });
+        if pin.is_revoked() {
+            return Err(PinRevoked.into());
+        }
         hashed.map_err(StoreError::from)?
     }
 }

@@ -26,7 +26,7 @@ mod tests;
 pub mod txn;
 
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -45,7 +45,7 @@ use crate::system::{Alarms, Backups, ImportState};
 #[cfg(any(test, feature = "testing"))]
 pub use apply::apply_entries;
 pub use apply::{ApplyContext, ApplyResult, Change, Relocation};
-pub use data_dir::disk_budget::{Disk, DiskBudget, PendingWrite, WriteKind};
+pub use data_dir::disk_budget::{Disk, DiskBudget, MeasuredDisk, PendingWrite, WriteKind};
 pub use error::{FatalCause, StoreError, caused_by_no_space};
 pub use executor::{BEFORE_EXIT, Executor, JoinError, SimulatedExecutor, Work, exit_process};
 pub use gc::obsolete_files::PinnedBy;
@@ -56,6 +56,7 @@ pub use index::consistency::{Inconsistency, LogFacts, check_order, check_segment
 pub use marks::{CorruptFile, Difference, LastScrub, Marks};
 pub use read::children::{CHILDREN_BYTES_MAX, list_children};
 pub use read::cursor::{Cursor, KeyScan, PinnedView, Rest};
+pub use read::pins::{PinHandle, PinRevoked, ReaderPin, ReaderPins};
 pub use read::super_version::SuperVersion;
 pub use read::value_reader::{ValueReader, ValueRow};
 pub use snapshot::export::{export, export_with_hash, log_position};
@@ -132,20 +133,20 @@ pub struct Store {
     difference_changed: Notify,
     /// Serializes changes of the index, and of which index is live: apply, relocation, install. (I6)
     commits: Mutex<()>,
-    /// Number of applies that wait for `commits`. Relocations yield to them.
-    waiting_applies: AtomicUsize,
     apply_barrier: ApplyBarrier,
     apply_thread: ApplyThread,
     obsolete_files: Mutex<ObsoleteFiles>,
+    /// Serializes the calls of [`Store::delete_obsolete_files`].
+    deletions: Mutex<()>,
     /// Lowest unused id of a value segment.
     next_value_segment: AtomicU64,
     /// Upper bound of the bytes that the running gc job still has to write. They count as used space.
     gc_output: AtomicU64,
+    reader_pins: ReaderPins,
     snapshot_pins: SnapshotPins,
     disk_budget: Arc<DiskBudget>,
-    /// Size of the disk and its free space above the reserve for gc, in bytes; 0 before the first
-    /// measurement. They limit the history.
-    pub measured_disk: Mutex<(u64, u64)>,
+    /// The disk as this member reports it to the others.
+    pub measured_disk: Mutex<MeasuredDisk>,
     /// Why Raft has stopped. openraft keeps only the text of an error.
     pub fatal_cause: OnceLock<FatalCause>,
     abandoned_stores: AbandonedStores,
@@ -209,11 +210,12 @@ impl Store {
             remote_records,
             difference_changed: Notify::new(),
             commits: Mutex::default(),
-            waiting_applies: AtomicUsize::new(0),
             apply_barrier: ApplyBarrier::default(),
             apply_thread: ApplyThread::default(),
             obsolete_files: Mutex::default(),
+            deletions: Mutex::default(),
             gc_output: AtomicU64::new(0),
+            reader_pins: ReaderPins::default(),
             snapshot_pins: SnapshotPins::default(),
             disk_budget: Arc::default(),
             measured_disk: Mutex::default(),
@@ -230,7 +232,7 @@ impl Store {
         &self.options.executor
     }
 
-    /// Pins and returns the current read state.
+    /// Pins and returns the current read state. A long reader also registers in [`Store::reader_pins`].
     pub fn super_version(&self) -> Arc<SuperVersion> {
         self.super_version.load_full()
     }
@@ -307,7 +309,12 @@ impl Store {
         let _ = self.remote_records.set(read);
     }
 
-    /// Returns the pins of outgoing snapshots.
+    /// Returns the pins of long readers.
+    pub fn reader_pins(&self) -> &ReaderPins {
+        &self.reader_pins
+    }
+
+    /// Returns the pins that outgoing snapshots have on the log.
     pub fn snapshot_pins(&self) -> &SnapshotPins {
         &self.snapshot_pins
     }

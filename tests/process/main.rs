@@ -42,6 +42,7 @@ mod disk_space {
     mod gc;
     mod gc_raft;
     mod history_space;
+    mod readers;
     mod refused_writes;
     pub(crate) mod space;
 }

@@ -186,7 +186,7 @@ impl Index for ClassicIndex {
         BTreeMap::new()
     }
 
-    fn commit(&self, set: WriteSet) -> Result<(), IndexError> {
+    fn commit(&self, mut set: WriteSet) -> Result<(), IndexError> {
         assert!(
             set.live_delta.is_empty(),
             "a classic store received values that are in segments: {:?}",
@@ -197,7 +197,7 @@ impl Index for ClassicIndex {
             "a classic store has no history; use --history off"
         );
         let mut batch = WriteBatch::default();
-        for (key, entry) in &set.entries {
+        for (key, entry) in set.entries.drain() {
             match entry {
                 Some(entry) => {
                     let ValueLocation::Inline(value) = &entry.location else {
@@ -205,19 +205,19 @@ impl Index for ClassicIndex {
                     };
                     assert_eq!(entry.lease, 0, "a classic store has no keys with leases");
                     let meta = entry.meta();
-                    batch.put(format::outline_key(key), format::encode_outline(&meta));
-                    batch.put(format::row_key(key), format::encode_row(&meta, value));
+                    batch.put(format::outline_key(&key), format::encode_outline(&meta));
+                    batch.put(format::row_key(&key), format::encode_row(&meta, value));
                 }
                 None => {
-                    batch.delete(format::outline_key(key));
-                    batch.delete(format::row_key(key));
+                    batch.delete(format::outline_key(&key));
+                    batch.delete(format::row_key(&key));
                 }
             }
         }
-        for (key, value) in &set.system {
+        for (key, value) in set.system.drain() {
             match value {
-                Some(value) => batch.put(format::system_key(key), value),
-                None => batch.delete(format::system_key(key)),
+                Some(value) => batch.put(format::system_key(&key), value),
+                None => batch.delete(format::system_key(&key)),
             }
         }
         batch.put(format::KEY_STATE, format::encode_state(&set.state));

@@ -8,18 +8,24 @@ use super::debt::Debt;
 use super::job_builder::{BestJob, JobBuilder};
 use super::levels::{L1Segment, Levels};
 use super::limits::Limits;
+use super::pressure::{Pressure, URGENT_SHARE};
 use super::segment_stat::{LEVEL_BOTTOM, LEVEL_RUNS, SegmentStat, from_per_mille, to_per_mille};
-use super::stall_thresholds::Pressure;
+
+/// No job collects a segment with less garbage per 1000 bytes, even on a full disk.
+pub(crate) const GARBAGE_PER_MILLE_MIN: u64 = 30;
 
 /// Builds the possible jobs within the limits.
 pub(super) struct Candidates<'k, 'a> {
     levels: &'k Levels<'a>,
     limits: &'k Limits,
     debt: &'k Debt,
-    /// Garbage that the space limit allows.
+    /// Bytes that the space limit allows besides the live bytes.
     allowed_bytes: u64,
     /// Limit on the bytes that a job copies.
     copy_bytes_max: u64,
+    /// A job for garbage takes no further segment once its inputs have this length, so that gc frees space
+    /// in small steps.
+    garbage_input_bytes_max: u64,
     /// Limit for the smallest possible jobs, which may exceed `copy_bytes_max`: the space that is left.
     small_job_bytes_max: u64,
     /// Under space pressure, segments with less garbage per 1000 bytes are not collected.
@@ -33,24 +39,30 @@ impl<'k, 'a> Candidates<'k, 'a> {
         pressure: &Pressure,
         limits: &'k Limits,
     ) -> Candidates<'k, 'a> {
-        let allowed = pressure.allowed_bytes();
-        let headroom = pressure.headroom_bytes();
-        let before_slow = pressure.slow_bytes.saturating_sub(pressure.file_bytes);
-        let copy_bytes_max = from_per_mille(allowed, u64::from(limits.job_per_mille))
-            .min(limits.job_bytes_max)
-            .max(limits.segment_bytes.saturating_mul(4));
-        let urgent = pressure.urgent_bytes;
+        let allowed = pressure.limit_bytes - pressure.live_bytes;
+        let usual_bytes = from_per_mille(allowed, u64::from(limits.job_per_mille)).min(limits.job_bytes_max);
+        // A store above its limit still needs jobs of a useful size.
+        let headroom = pressure
+            .limit_bytes
+            .saturating_sub(pressure.file_bytes)
+            .max(allowed / 8);
+        // The other half of the free space is for the writes during the job.
+        let space_bytes = headroom.min(limits.available_bytes / 2);
+        let urgent_bytes = pressure.base_bytes + (pressure.allowed_bytes() as f64 * URGENT_SHARE) as u64;
+        let urgent_per_mille = to_per_mille(urgent_bytes - pressure.live_bytes, urgent_bytes);
         Candidates {
             levels,
             limits,
             debt,
             allowed_bytes: allowed,
-            // If possible, the job ends before writes are delayed.
-            copy_bytes_max: copy_bytes_max.min(headroom).min(before_slow.max(allowed / 32)),
-            small_job_bytes_max: headroom,
-            // Half of the average garbage when gc gets priority. Otherwise garbage in ineligible segments
+            copy_bytes_max: usual_bytes
+                .max(limits.segment_bytes.saturating_mul(4))
+                .min(space_bytes),
+            garbage_input_bytes_max: (usual_bytes / 2).min(limits.job_bytes_max / 4),
+            small_job_bytes_max: limits.available_bytes,
+            // Half of the average garbage when gc gets priority. Otherwise garbage in the active log segment
             // would make gc rewrite the others again and again.
-            pressure_garbage_per_mille: to_per_mille(urgent - pressure.live_bytes, urgent) / 2,
+            pressure_garbage_per_mille: (urgent_per_mille / 2).max(GARBAGE_PER_MILLE_MIN),
         }
     }
 
@@ -64,7 +76,10 @@ impl<'k, 'a> Candidates<'k, 'a> {
         let garbage_min = u64::from(self.limits.garbage_per_mille.max(50));
         let freed_min = from_per_mille(self.allowed_bytes, u64::from(self.limits.garbage_batch_per_mille));
         // Log segments only in full batches: a run for each of them would fill L1 with small runs.
-        let log_batch = self.copy_bytes_max.min(self.debt.l0_bytes_max);
+        let log_batch = self
+            .copy_bytes_max
+            .min(self.garbage_input_bytes_max)
+            .min(self.debt.l0_bytes_max);
         self.best_for_garbage(garbage_min, freed_min, log_batch)
     }
 
@@ -97,7 +112,7 @@ impl<'k, 'a> Candidates<'k, 'a> {
     fn rewrite_unsorted(&self, stats: &[&'a SegmentStat], garbage_min: u64) -> Option<JobBuilder<'a>> {
         let mut job = self.job(LEVEL_RUNS);
         for (_, stat) in self.by_garbage(stats.iter().map(|stat| (0, *stat)), garbage_min) {
-            if self.fits(&job, stat.live_bytes) {
+            if self.fits_for_garbage(&job, stat) {
                 job.push(stat);
             }
         }
@@ -110,7 +125,7 @@ impl<'k, 'a> Candidates<'k, 'a> {
         let mut taken = Vec::new();
         let l1 = self.levels.l1.iter().enumerate();
         for (at, stat) in self.by_garbage(l1.map(|(at, segment)| (at, segment.stat)), garbage_min) {
-            if self.fits(&job, stat.live_bytes) {
+            if self.fits_for_garbage(&job, stat) {
                 job.push(stat);
                 taken.push(at);
             }
@@ -366,6 +381,10 @@ impl<'k, 'a> Candidates<'k, 'a> {
     fn part_bytes(&self) -> u64 {
         let usual = self.copy_bytes_max.min(self.allowed_bytes / 8);
         (usual / 2).max(self.limits.segment_bytes.saturating_mul(2))
+    }
+
+    fn fits_for_garbage(&self, job: &JobBuilder<'_>, stat: &SegmentStat) -> bool {
+        job.input_bytes < self.garbage_input_bytes_max.max(1) && self.fits(job, stat.live_bytes)
     }
 
     /// Whether `live_bytes` more can be added to `job`. The first segment always fits, so that gc makes

@@ -11,7 +11,7 @@ pub struct Debt {
     pub l0_bytes: u64,
     /// Limit of `l0_bytes`; see [`Limits::l0_debt_per_mille`].
     pub l0_bytes_max: u64,
-    /// Largest number of value segments that cover one key, ineligible ones included.
+    /// Largest number of value segments that cover one key. A segment of L1 counts only if scans read it.
     pub overlap: u64,
     /// Limit of `overlap`.
     pub overlap_max: u64,
@@ -19,7 +19,7 @@ pub struct Debt {
 
 /// Computes the gc debt. Panics as [`super::plan()`] does.
 pub fn debt(stats: &[SegmentStat], usage: Usage, limits: &Limits) -> Debt {
-    Debt::of(&Levels::new(stats), usage.live_bytes, limits)
+    Debt::of(&Levels::new(stats, limits), usage.live_bytes, limits)
 }
 
 impl Debt {

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use super::limits::Limits;
 use super::segment_stat::{KeyRange, LEVEL_BOTTOM, LEVEL_HISTORY, LEVEL_LOG, LEVEL_RUNS, SegmentStat};
 
 /// A segment of L1.
@@ -12,6 +13,8 @@ pub(super) struct L1Segment<'a> {
     pub(super) keys: &'a KeyRange,
     /// The groups of L2 that it overlaps, as positions in [`Levels::l2`].
     pub(super) l2_groups: Range<usize>,
+    /// Only scans gain from a merge.
+    is_scanned: bool,
 }
 
 /// Segments that overlap each other. Groups never overlap each other. A group of L2 has several segments only
@@ -44,7 +47,7 @@ pub(super) struct Levels<'a> {
 }
 
 impl<'a> Levels<'a> {
-    pub(super) fn new(stats: &'a [SegmentStat]) -> Levels<'a> {
+    pub(super) fn new(stats: &'a [SegmentStat], limits: &Limits) -> Levels<'a> {
         // A segment without live bytes can still exist because a reader pins it. It covers no keys any more.
         let mut live: Vec<&SegmentStat> = stats.iter().filter(|stat| stat.live_bytes > 0).collect();
         live.sort_by_key(|stat| stat.id);
@@ -65,6 +68,7 @@ impl<'a> Levels<'a> {
             stat,
             keys,
             l2_groups: overlapping_groups(&l2, keys),
+            is_scanned: limits.is_scanned(stat),
         });
         Levels {
             l0,
@@ -101,13 +105,14 @@ impl<'a> Levels<'a> {
     }
 
     /// Calls `visit` for the first key of each segment: the overlap can be largest only there. Passes the
-    /// segments of L1 that cover the key, and whether L2 covers it.
+    /// scanned segments of L1 that cover the key, and whether L2 covers it.
     pub(super) fn for_each_first_key(&self, mut visit: impl FnMut(&[&L1Segment<'a>], bool)) {
-        let mut first_keys: Vec<&Bytes> = self.l1.iter().map(|segment| &segment.keys.first).collect();
+        let scanned = self.l1.iter().filter(|segment| segment.is_scanned);
+        let mut first_keys: Vec<&Bytes> = scanned.clone().map(|segment| &segment.keys.first).collect();
         first_keys.extend(self.l2.iter().map(|group| &group.keys.first));
         first_keys.sort_unstable();
         first_keys.dedup();
-        let mut l1 = self.l1.iter().peekable();
+        let mut l1 = scanned.peekable();
         let mut l2 = self.l2.iter().peekable();
         let mut covering: Vec<&L1Segment<'a>> = Vec::new();
         for key in first_keys {

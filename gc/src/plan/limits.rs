@@ -6,7 +6,7 @@ use super::segment_stat::{SegmentStat, to_per_mille};
 ///
 /// The defaults come from simulations, see the table in `plan/tests/scenarios.rs`. A data set that is
 /// overwritten 5 times, uniform and zipfian, in stores of 32 to 1024 segments, takes less than 1.9 times its
-/// live bytes. Its write amplification is 1.8 to 2.25, the log included, if scans read all of it, and less
+/// live bytes. Its write amplification is 1.8 to 2.55, the log included, if scans read all of it, and less
 /// without scans.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Limits {
@@ -24,15 +24,17 @@ pub struct Limits {
     /// such records at full speed in any order. Their bytes do not count for `l0_debt_per_mille`, neither as
     /// debt nor as live bytes. Default 32 KiB.
     pub unsorted_record_bytes_min: u64,
-    /// Gc sorts a log segment only after scans have read this many bytes from it per 1000 live bytes. Until
-    /// then, it counts like a segment with long records. Default 500.
+    /// Gc sorts or merges a segment only after scans have read this many bytes from it per 1000 live bytes.
+    /// Until then, a log segment counts like a segment with long records. Default 500.
     pub scanned_per_mille: u32,
     /// Gc does not sort a log segment in which the history exceeds this share of the live bytes: it expires
     /// without a copy. Default 500.
     pub unsorted_history_per_mille: u32,
     /// Bytes by which the values of the history may still grow. The space limit treats them as live, so that
-    /// a compaction does not lower it and stall writes. Default 0.
+    /// a compaction does not lower it. Default 0.
     pub history_headroom_bytes: u64,
+    /// Free space of the disk without its reserve, in bytes. Default: unlimited.
+    pub available_bytes: u64,
     /// Largest number of value segments that may cover one key, including the segment of L2. Default 12, at
     /// least 1, which means fully sorted.
     pub overlap_max: u32,
@@ -43,8 +45,9 @@ pub struct Limits {
     /// Limit on the bytes that one job copies, per 1000 bytes of the garbage allowed: until the job ends,
     /// both inputs and outputs take space. Default 125, range 20 to 500.
     pub job_per_mille: u32,
-    /// Absolute limit on the bytes that one job copies. Default 8 GiB. Four segments are always allowed, so
-    /// that two segments can be merged.
+    /// Absolute limit on the bytes that one job copies. Default 2 GiB. Four segments are always allowed, so
+    /// that two segments can be merged. A job for garbage in L0, L1 or L3 has inputs of a quarter of this
+    /// size.
     pub job_bytes_max: u64,
     /// Length of the output segments in bytes. Default 64 MiB.
     pub segment_bytes: u64,
@@ -61,11 +64,12 @@ impl Default for Limits {
             scanned_per_mille: 500,
             unsorted_history_per_mille: 500,
             history_headroom_bytes: 0,
+            available_bytes: u64::MAX,
             overlap_max: 12,
             space_amplification_max_per_mille: 2000,
             space_floor_bytes: 1 << 30,
             job_per_mille: 125,
-            job_bytes_max: 8 << 30,
+            job_bytes_max: 2 << 30,
             segment_bytes: 64 << 20,
         }
     }
@@ -75,21 +79,20 @@ impl Limits {
     /// Whether gc should sort the log segment: scans read it, and its records are short and mostly current.
     pub(super) fn should_sort(&self, stat: &SegmentStat) -> bool {
         stat.mean_record_bytes < self.unsorted_record_bytes_min
-            && to_per_mille(stat.scanned_bytes, stat.live_bytes) >= self.scanned_per_mille.into()
+            && self.is_scanned(stat)
             && to_per_mille(stat.history_value_bytes, stat.live_bytes)
                 <= self.unsorted_history_per_mille.into()
     }
 
-    /// Limits for an almost full disk: the smallest jobs that free most per copied byte.
-    pub fn disk_almost_full(&self) -> Limits {
+    /// Whether scans read enough of the segment to gain from sorting it.
+    pub(super) fn is_scanned(&self, stat: &SegmentStat) -> bool {
+        to_per_mille(stat.scanned_bytes, stat.live_bytes) >= self.scanned_per_mille.into()
+    }
+
+    /// The same limits, without jobs that only sort.
+    pub fn without_sorting(&self) -> Limits {
         Limits {
-            space_amplification_max_per_mille: 1100,
-            space_floor_bytes: 0,
-            history_headroom_bytes: 0,
-            job_per_mille: 20,
-            // No jobs that only sort.
-            garbage_per_mille: 1000,
-            l0_debt_bytes_min: u64::MAX,
+            unsorted_record_bytes_min: 0,
             overlap_max: u32::MAX,
             ..self.clone()
         }
@@ -98,10 +101,8 @@ impl Limits {
     /// Limits that free as much space as [`Limits::manual`], without jobs that only sort.
     pub fn garbage_only(&self) -> Limits {
         Limits {
-            unsorted_record_bytes_min: 0,
-            overlap_max: u32::MAX,
             job_per_mille: self.job_per_mille,
-            ..self.manual()
+            ..self.manual().without_sorting()
         }
     }
 

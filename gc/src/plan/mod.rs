@@ -12,10 +12,11 @@
 //! 1. `Empty`: segments without live bytes can be deleted without copying.
 //! 2. `SpaceBound`: close to the limit on space amplification, the job that frees most per copied byte.
 //! 3. `L0Debt` and `Overlap`. The larger excess goes first. A batch of the oldest log segments that scans
-//!    read becomes a run of L1; where too many segments cover one key, they are merged into L2 with all
-//!    segments of L2 that they overlap.
+//!    read becomes a run of L1; where scans read too many segments that cover one key, these are merged
+//!    into L2 with all segments of L2 that they overlap.
 //! 4. `Garbage`: segments with more garbage than the limit. Log segments are collected in batches. Segments
 //!    of L1 and L2 are rewritten in their level or merged into L2, whichever frees more per copied byte.
+//! 5. `SpaceBound` again, if the store is not close to its limit yet, but [needs gc](Pressure::needs_gc).
 //!
 //! A manual run tries [`plan_full`] first, which merges L0, L1 and L2 in one job.
 //!
@@ -33,19 +34,22 @@ mod job;
 mod job_builder;
 mod levels;
 mod limits;
+mod pressure;
 mod segment_stat;
-mod stall_thresholds;
 #[cfg(test)]
 mod tests;
 
 use nezha_vlog::SegmentId;
 
 pub use debt::{Debt, debt};
-pub use full_job::{ExtraSpace, plan_full};
+pub use full_job::plan_full;
 pub use job::{GcJob, GcReason};
 pub use limits::Limits;
+pub use pressure::{Pressure, pressure};
 pub use segment_stat::{KeyRange, LEVEL_BOTTOM, LEVEL_HISTORY, LEVEL_LOG, LEVEL_RUNS, SegmentStat, Usage};
-pub use stall_thresholds::{Pressure, SpaceState, pressure};
+
+pub(crate) use candidates::GARBAGE_PER_MILLE_MIN;
+pub(crate) use pressure::{START_SHARE, URGENT_SHARE};
 
 use candidates::Candidates;
 use levels::Levels;
@@ -56,21 +60,25 @@ use levels::Levels;
 /// at a time: two jobs could write overlapping segments to L2.
 ///
 /// All inputs of the job are eligible, and its outputs overlap no segment that stays in L2. The job copies at
-/// most [`Limits::job_per_mille`], and normally ends before writes are slowed. A job with a single segment
-/// may exceed these limits, so that gc always makes progress.
+/// most [`Limits::job_bytes_max`], and half of the free space. A job with a single segment may exceed these
+/// limits, so that gc always makes progress.
 /// Panics if a sorted segment has no key range, another segment has one, or a level is above 3.
 pub fn plan(stats: &[SegmentStat], usage: Usage, limits: &Limits) -> Option<GcJob> {
-    if let Some(job) = empty(stats) {
+    if let Some(job) = plan_empty(stats) {
         return Some(job);
     }
     let pressure = pressure(stats, usage, limits);
-    let levels = Levels::new(stats);
+    let levels = Levels::new(stats, limits);
     let debt = Debt::of(&levels, usage.live_bytes, limits);
     let candidates = Candidates::new(&levels, &debt, &pressure, limits);
-    if pressure.state >= SpaceState::Urgent
-        && let Some(job) = candidates.most_freed()
+    let space_bound = || {
+        let job = pressure.needs_gc().then(|| candidates.most_freed()).flatten();
+        job.map(|job| job.build(GcReason::SpaceBound, &levels, limits))
+    };
+    if pressure.is_urgent()
+        && let Some(job) = space_bound()
     {
-        return Some(job.build(GcReason::SpaceBound, &levels, limits));
+        return Some(job);
     }
     let l0_debt = || {
         let job = debt.exceeds_l0().then(|| candidates.l0_debt_batch()).flatten();
@@ -91,11 +99,11 @@ pub fn plan(stats: &[SegmentStat], usage: Usage, limits: &Limits) -> Option<GcJo
     } else {
         l0_debt().or_else(overlap)
     };
-    order.or_else(garbage)
+    order.or_else(garbage).or_else(space_bound)
 }
 
-/// A job with all eligible segments without live bytes.
-fn empty(stats: &[SegmentStat]) -> Option<GcJob> {
+/// Returns a job with all eligible segments without live bytes.
+pub(crate) fn plan_empty(stats: &[SegmentStat]) -> Option<GcJob> {
     let empty = || stats.iter().filter(|stat| stat.eligible && stat.live_bytes == 0);
     let mut inputs: Vec<SegmentId> = empty().map(|stat| stat.id).collect();
     inputs.sort_unstable();

@@ -40,12 +40,12 @@ pub struct SegmentStat {
     pub overhead_bytes: u64,
     /// Length of a log segment per value record, in bytes. 0 for a value segment.
     pub mean_record_bytes: u64,
-    /// Bytes that scans have read from a log segment since the store was opened. 0 for a value segment.
+    /// Bytes that scans have read from the segment since the store was opened.
     pub scanned_bytes: u64,
     /// Key range of a sorted segment; `None` in the levels of the log and of the history.
     pub keys: Option<KeyRange>,
-    /// Whether a job may collect the segment now: no reader pins it, no running job has it, and Raft does not
-    /// need it.
+    /// Whether a job may collect the segment now: it is neither obsolete nor corrupt, and Raft does not need
+    /// it.
     pub eligible: bool,
 }
 

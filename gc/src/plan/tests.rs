@@ -4,6 +4,7 @@
 mod contract;
 mod scenarios;
 mod sim;
+mod space;
 
 use bytes::Bytes;
 use nezha_vlog::SegmentId;
@@ -31,6 +32,7 @@ fn limits() -> Limits {
         segment_bytes: SEGMENT,
         scanned_per_mille: 0,
         history_headroom_bytes: 0,
+        available_bytes: u64::MAX,
         unsorted_history_per_mille: 500,
     }
 }

@@ -123,7 +123,7 @@ pub fn overloaded(node: &str, what: &str, retry_after: Duration) -> CallError {
 }
 
 /// Writes are stalled until gc has freed space; nothing was proposed. `what` has the space used, its limit,
-/// and what blocks gc.
+/// and what blocks gc. Only members up to 0.3.0 return this error; tests of clients need it.
 pub fn write_stalled(node: &str, what: &str, retry_after: Duration) -> CallError {
     let text = format!(
         "{node}: writes are stalled: {what}; retry after {} ms, check `kvctl gc status`, or raise \

@@ -39,7 +39,7 @@ reasons! {
     /// Too many requests or bytes are in flight; retry after the stated delay. Not proposed.
     Overloaded: "OVERLOADED", ResourceExhausted, true;
     /// Writes are stalled until gc has freed space: log and values have nearly reached their space limit. Not
-    /// proposed.
+    /// proposed. Only members up to 0.3.0 return it.
     WriteStalled: "WRITE_STALLED", ResourceExhausted, true;
     /// The key is empty.
     KeyEmpty: "KEY_EMPTY", InvalidArgument, false;

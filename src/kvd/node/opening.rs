@@ -6,10 +6,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use nezha_gc::plan::Limits;
+use nezha_gc::policy;
 use nezha_raft::{OfflineStore, RaftHandle, RaftSettings};
 use nezha_server::config::{Bootstrap, Config, GcMode, MIB};
 use nezha_server::membership::bootstrap::{self, BootstrapError, PeerCaller, auto_join};
-use nezha_server::tasks::gc;
 use nezha_server::{Phase, StartPhase};
 use nezha_store::data_dir::{DataDir, DataDirError, Identity, has_etcd_data};
 use nezha_store::{Executor, Store, StoreOptions};
@@ -245,16 +245,17 @@ pub(super) fn raft_settings(config: &Config, message_bytes_max: usize) -> RaftSe
         timing: config.timing(),
         message_bytes_max,
         snapshot_bytes_per_second: config.snapshot_bytes_per_second,
-        history_bytes_max: config.history.limit(0),
+        history_bytes_max: config.history.limit().bytes(0),
         is_tie_breaker: config.tie_breaker,
         ..RaftSettings::default()
     }
 }
 
-pub(super) fn gc_settings(config: &Config) -> gc::GcSettings {
+pub(super) fn gc_settings(config: &Config) -> policy::Settings {
     let defaults = Limits::default();
-    gc::GcSettings {
-        automatic: config.gc == GcMode::Auto,
+    policy::Settings {
+        history: config.history.limit(),
+        is_automatic: config.gc == GcMode::Auto,
         lagging_log_bytes_max: config.lagging_log_bytes_max,
         limits: Limits {
             space_amplification_max_per_mille: config.space_amplification_max_per_mille,

@@ -3,6 +3,7 @@
 mod health;
 mod leadership;
 mod learner_promotion;
+mod log_usage;
 pub mod membership;
 pub mod pending_commit;
 pub mod remote_records;
@@ -56,15 +57,6 @@ const STOP_WAIT: Duration = Duration::from_secs(5);
 const PURGE_WAIT: Duration = Duration::from_secs(60);
 /// Interval after which snapshot and purge are requested from openraft again.
 const PURGE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Limit up to which this member may purge its log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Purgeable {
-    /// Highest log index that may be purged.
-    pub index: u64,
-    /// Whether a running snapshot transfer sets this limit.
-    pub is_bounded_by_transfer: bool,
-}
 
 /// A running Raft member. Cheap to clone.
 #[derive(Clone)]
@@ -266,11 +258,6 @@ impl RaftHandle {
         self.network.timing
     }
 
-    /// Durations of the log's groups on this member.
-    pub fn group_times(&self) -> &GroupTimes {
-        &self.group_times
-    }
-
     /// Returns when the write with this log index reached each stage; `None` if it is too old.
     pub fn stages_of(&self, log_index: u64) -> Option<StageTimes> {
         self.stages.of(log_index, &self.group_times)
@@ -284,53 +271,6 @@ impl RaftHandle {
     /// Corruption found in the log, with file and offset. If there is any, it is why Raft stopped.
     pub fn corruption(&self) -> Option<&str> {
         self.corruption.get()
-    }
-
-    /// Returns the log index up to which this member may purge its log. Entries above it may be needed by
-    /// another member.
-    ///
-    /// The leader sends its limit to all members: the highest index that every member has. It ignores members
-    /// that lag by more than `lagging_bytes_max` bytes of log, and members that need purged entries, because
-    /// both receive a snapshot. Followers respect the last limit that they received, so that a new leader
-    /// still has the entries for a lagging member, but keep at most `lagging_bytes_max` bytes for it. No
-    /// member purges entries that the receiver of a running snapshot transfer will need.
-    pub fn purgeable(&self, lagging_bytes_max: u64) -> Purgeable {
-        let metrics = self.metrics();
-        let me = *self.raft.node_id();
-        let limit = self.purge_limit.get();
-        // A removed member needs no entries.
-        let matched = |id: NodeId| {
-            let member = metrics.members.iter().find(|member| member.id == id);
-            member.map_or(Some(u64::MAX), |member| member.matched)
-        };
-        let is_leader = metrics.role == ServerState::Leader;
-        let by_members = if is_leader {
-            let others = metrics.members.iter().filter(|m| m.id != me && !m.is_unstarted());
-            let purged = self.store.log().purged().map_or(0, |at| at.index);
-            // A new leader has no progress of some members yet. They have all entries up to the limit of the
-            // last leader.
-            let unknown = limit.max(purged);
-            others
-                .map(|member| member.matched.filter(|matched| *matched > 0).unwrap_or(unknown))
-                // A member that lacks purged entries needs a snapshot, and no log before it.
-                .filter(|matched| *matched >= purged)
-                .filter(|matched| self.store.log().bytes_since(*matched) <= lagging_bytes_max)
-                .fold(metrics.applied, u64::min)
-        } else if self.store.log().bytes_since(limit) <= lagging_bytes_max {
-            limit.min(metrics.applied)
-        } else {
-            // This member may have less disk space than the leader.
-            metrics.applied
-        };
-        let by_transfers = self.store.snapshot_pins().log_indices(matched).into_iter().min();
-        let index = by_transfers.map_or(by_members, |index| index.min(by_members));
-        if is_leader {
-            self.purge_limit.set(index);
-        }
-        Purgeable {
-            index,
-            is_bounded_by_transfer: by_transfers.is_some_and(|index| index <= by_members),
-        }
     }
 
     /// Builds a snapshot (metadata only) and purges the log up to `upto`, but not beyond the snapshot. 0:

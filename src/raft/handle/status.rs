@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use nezha_gc::policy::{ClusterDisks, MemberDisk};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::alias::WatchReceiverOf;
 use openraft::{RaftMetrics, ServerState};
@@ -78,19 +79,6 @@ impl RaftStatus {
     }
 }
 
-/// The disk of a member. Both sizes are `u64::MAX` if the member has not reported them.
-#[derive(Debug, Clone, Copy)]
-pub struct MemberDisk {
-    /// True: voter; false: learner.
-    pub is_voter: bool,
-    /// Whether it is the disk of this member.
-    pub is_local: bool,
-    /// Size of the disk.
-    pub total_bytes: u64,
-    /// Free space above the reserve for gc.
-    pub available_bytes: u64,
-}
-
 /// Notifies about changes of the metrics.
 pub struct MetricsWatcher(WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>);
 
@@ -155,26 +143,32 @@ impl RaftHandle {
 
     /// Returns the disks of the members, and requests them from the others. Omits read replicas, whose
     /// disks must not shorten the history of the voters.
-    pub async fn member_disks(&self) -> Vec<MemberDisk> {
+    pub async fn cluster_disks(&self) -> ClusterDisks {
         let disk = async |member: MemberInfo| {
-            let is_local = member.id == *self.raft.node_id();
-            let (total, available) = if is_local {
-                *self.store.measured_disk.lock()
+            let (total_bytes, usable_bytes) = if member.id == *self.raft.node_id() {
+                let own = *self.store.measured_disk.lock();
+                (own.total_bytes, own.usable_bytes)
             } else {
                 let other = self.network.describe(member.id, &member.node).await;
-                (other.disk_bytes, other.available_bytes)
+                (
+                    other.disk_bytes,
+                    other.usable_bytes.unwrap_or(other.available_bytes),
+                )
             };
-            let reported = |bytes| if total == 0 { u64::MAX } else { bytes };
-            MemberDisk {
+            (total_bytes > 0).then_some(MemberDisk {
                 is_voter: member.voter,
-                is_local,
-                total_bytes: reported(total),
-                available_bytes: reported(available),
-            }
+                total_bytes,
+                usable_bytes,
+            })
         };
         let mut members = self.metrics().members;
         members.retain(|member| !member.node.read_replica && !member.is_unstarted());
-        futures::future::join_all(members.into_iter().map(disk)).await
+        let voters = members.iter().filter(|member| member.voter).count();
+        let disks = futures::future::join_all(members.into_iter().map(disk)).await;
+        ClusterDisks {
+            majority: voters / 2 + 1,
+            members: disks.into_iter().flatten().collect(),
+        }
     }
 
     /// Requests the free disk space of the other voters. Returns the name of the fullest one that a majority

@@ -1,7 +1,6 @@
 //! When the last log entries reached each stage of a write, to explain slow requests.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -88,11 +87,9 @@ impl WriteStages {
     }
 }
 
-/// Number and total duration of the log's groups since the start of the process.
+/// Durations of the log's groups.
 #[derive(Debug, Default)]
 pub struct GroupTimes {
-    groups: AtomicU64,
-    nanos: AtomicU64,
     /// Start and end of the last groups.
     recent: Mutex<VecDeque<(Instant, Instant)>>,
 }
@@ -102,9 +99,6 @@ impl GroupTimes {
         let ended = Instant::now();
         push(&mut self.recent.lock(), (ended - took, ended));
         LOG_SYNC_SECONDS.observe(took.as_secs_f64());
-        let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
-        self.nanos.fetch_add(nanos, Ordering::Relaxed);
-        self.groups.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns when the writer began to write the group that was durable at `durable`; `None` if it is too
@@ -112,15 +106,6 @@ impl GroupTimes {
     fn start_of(&self, durable: Instant) -> Option<Instant> {
         let recent = self.recent.lock();
         first_with(&recent, |(_, ended)| *ended >= durable).map(|(started, _)| *started)
-    }
-
-    /// Returns the number of groups and the sum of their durations in nanoseconds. The two values may differ
-    /// by one group.
-    pub fn sums(&self) -> (u64, u64) {
-        (
-            self.groups.load(Ordering::Relaxed),
-            self.nanos.load(Ordering::Relaxed),
-        )
     }
 }
 

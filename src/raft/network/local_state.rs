@@ -45,13 +45,14 @@ impl LocalState {
     /// Returns the fields of a response to `Identify` that do not depend on the caller.
     pub(crate) fn describe(&self) -> IdentifyResponse {
         let (marks, disk, health) = (self.store.marks(), self.disk_latency(), self.health());
-        let (disk_bytes, available_bytes) = *self.store.measured_disk.lock();
+        let space = *self.store.measured_disk.lock();
         let backoff = self.last_transfer.backoff(Handicap::SlowDisk);
         IdentifyResponse {
             node_id: self.identity.node_id,
             initialized: true,
-            disk_bytes,
-            available_bytes,
+            disk_bytes: space.total_bytes,
+            available_bytes: space.available_bytes,
+            usable_bytes: Some(space.usable_bytes),
             put_bytes: Some(self.store.disk_budget().follower_put_bytes()),
             is_corrupt: marks.is_corrupt(),
             has_corrupt_index: marks.has_corrupt_index(),

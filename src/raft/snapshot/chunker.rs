@@ -10,7 +10,7 @@ use crate::drop_on_blocking::DropOnBlocking;
 use crate::types::codec::{log_id_from_vlog, stored_membership};
 use crate::types::{NodeId, SnapshotMeta, TypeConfig};
 use nezha_store::index::AppliedState;
-use nezha_store::{Executor, SnapshotPin, StagedSnapshot, Store, export};
+use nezha_store::{Executor, PinHandle, SnapshotPin, StagedSnapshot, Store, export};
 
 /// Length of each chunk except the last one, in bytes.
 pub(super) const CHUNK_BYTES: usize = 1 << 20;
@@ -40,8 +40,9 @@ pub struct SnapshotStream {
     pub(super) feature_level: u32,
     chunks: mpsc::Receiver<io::Result<Bytes>>,
     /// Keeps the log entries after the snapshot, which the receiver needs next.
-    pin: SnapshotPin,
-    receiver: Option<NodeId>,
+    pub(super) log_pin: SnapshotPin,
+    /// The pin of the thread that reads the store. The transfer must end if it is revoked.
+    pub(super) reader: PinHandle,
 }
 
 impl SnapshotStream {
@@ -55,10 +56,13 @@ impl SnapshotStream {
         let super_version = store.super_version();
         // Read before the scan starts, so that the pinned log index is not above the snapshot's.
         let applied = super_version.index().state().applied.map_or(0, |id| id.index);
-        let pin = store.snapshot_pins().pin(applied, &super_version);
+        let log_pin = store.snapshot_pins().pin(applied, &super_version);
+        let pin = store.reader_pins().register("snapshot");
+        let reader = pin.handle();
         let (state_tx, state_rx) = oneshot::channel();
         let (mut out, chunks) = ChunkWriter::new(store.executor().clone(), CHUNK_BYTES);
         store.executor().spawn_detached(move || {
+            let _pin = pin;
             // Sending fails only if the transfer was aborted.
             let on_state = |state: &AppliedState| {
                 let _ = state_tx.send(state.clone());
@@ -75,28 +79,17 @@ impl SnapshotStream {
             snapshot: SnapshotData::SnapshotStream(Self {
                 feature_level: state.feature_level,
                 chunks,
-                pin,
-                receiver: None,
+                log_pin,
+                reader,
             }),
         }))
     }
 
     /// Sets the member that receives the snapshot.
-    pub(crate) fn for_member(mut self, receiver: NodeId) -> Self {
-        self.receiver = Some(receiver);
+    pub(crate) fn for_member(self, receiver: NodeId) -> Self {
+        self.log_pin.set_receiver(receiver);
+        self.reader.set_receiver(receiver);
         self
-    }
-
-    /// Records that the receiver has made progress, so that it keeps its pin.
-    pub(super) fn record_progress(&self) {
-        if let Some(receiver) = self.receiver {
-            self.pin.record_progress(receiver);
-        }
-    }
-
-    /// Whether the transfer must end, because its receiver is idle and writes need the pinned space.
-    pub(super) fn is_released(&self) -> bool {
-        self.pin.is_released()
     }
 
     /// Returns the bytes of the next chunk; None at the end.

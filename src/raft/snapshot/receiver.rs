@@ -283,7 +283,7 @@ impl Transfer {
         let store = self.shared.store.clone();
         let executor = store.executor().clone();
         let opening = executor.spawn_blocking(move || store.begin_install());
-        let mut incoming = DropOnBlocking::new(&executor, to_status(self.with_keep_alive(opening).await)?);
+        let mut incoming = DropOnBlocking::new(&executor, to_status(self.wait_for_disk(opening).await?)?);
         let (mut chunks, mut bytes) = (0, 0);
         loop {
             self.respond(Progress::Staged(chunks));
@@ -371,10 +371,15 @@ impl Transfer {
                 .write_all(&data)
                 .map(|()| DropOnBlocking::new(&executor, incoming))
         });
-        // The sender keeps obsolete files until the transfer ends, so it must not wait for a disk that hangs.
+        to_status(self.wait_for_disk(staging).await?)
+    }
+
+    /// Like [`Self::with_keep_alive`], with a timeout. The sender keeps obsolete files until it has read the
+    /// last chunk, so it must not wait for a disk that hangs.
+    async fn wait_for_disk<T>(&mut self, write: impl Future<Output = T>) -> Result<T, Status> {
         let progress = self.shared.timeouts.progress;
-        let staged = timeout(progress, self.with_keep_alive(staging)).await;
-        to_status(staged.map_err(|_| failed(format!("the disk has not written a chunk for {progress:?}")))?)
+        let written = timeout(progress, self.with_keep_alive(write)).await;
+        written.map_err(|_| failed(format!("the disk has not written a chunk for {progress:?}")))
     }
 
     /// Returns the metadata of the staged snapshot. Errors: it must not be passed to Raft.

@@ -107,8 +107,15 @@ impl<'a> SnapshotSender<'a> {
     /// rejected it.
     ///
     /// If the receiver never responds, this fails after the first connection: openraft pauses between calls,
-    /// and a snapshot that waits for a stopped member would keep obsolete files.
-    pub(crate) async fn run(mut self) -> Result<Vote, StreamingError<TypeConfig>> {
+    /// and a snapshot that waits for a stopped member would keep obsolete files. It also fails as soon as
+    /// the snapshot loses its pin.
+    pub(crate) async fn run(self) -> Result<Vote, StreamingError<TypeConfig>> {
+        let reader = self.stream.reader.clone();
+        let sent = reader.unless_revoked(self.run_connections()).await;
+        sent.map_err(|revoked| StreamingError::Unreachable(Unreachable::new(&revoked)))?
+    }
+
+    async fn run_connections(mut self) -> Result<Vote, StreamingError<TypeConfig>> {
         let longest_pause = self.limits.timeouts.keep_alive;
         let first_pause = longest_pause / 8;
         let mut pause = first_pause;
@@ -146,7 +153,6 @@ impl<'a> SnapshotSender<'a> {
     }
 
     async fn run_connection(&mut self) -> Result<Vote, ConnectionError> {
-        self.check_pin()?;
         let timeouts = self.limits.timeouts;
         let (parts, outbound) = mpsc::channel(1);
         let header = peer::SnapshotHeader {
@@ -170,7 +176,6 @@ impl<'a> SnapshotSender<'a> {
             last_sent: Instant::now(),
         };
         loop {
-            self.check_pin()?;
             let now = Instant::now();
             let keep_alive_at = connection.last_sent + timeouts.keep_alive;
             let can_send = !connection.is_send_closed && (self.has_part(&connection) || now >= keep_alive_at);
@@ -214,19 +219,6 @@ impl<'a> SnapshotSender<'a> {
 
     fn record_progress(&mut self) {
         self.failing_since = None;
-        self.stream.record_progress();
-    }
-
-    /// Errors: the receiver has lost its pin.
-    fn check_pin(&self) -> Result<(), ConnectionError> {
-        if !self.stream.is_released() {
-            return Ok(());
-        }
-        let error = io::Error::other("the receiver makes no progress, and writes need the pinned space");
-        tracing::warn!(peer = self.client.target(), %error, "snapshot transfer aborted");
-        Err(ConnectionError::Abort(StreamingError::Unreachable(
-            Unreachable::new(&error),
-        )))
     }
 
     fn has_part(&self, connection: &OutgoingStream) -> bool {
@@ -299,6 +291,7 @@ impl<'a> SnapshotSender<'a> {
                 connection.next_chunk.get_or_insert(staged);
             }
             Progress::Installing(_) => {
+                self.stream.log_pin.record_install();
                 let chunks = self.window.next_number();
                 self.window.acknowledge(chunks).map_err(malformed)?;
                 self.record_progress();
@@ -306,10 +299,8 @@ impl<'a> SnapshotSender<'a> {
                 connection.end_sent = true;
             }
         }
-        if is_first && !is_reconnect {
-            self.stream.record_progress();
-        }
         if is_first {
+            self.stream.log_pin.record_response();
             self.reconnects += u64::from(is_reconnect);
             tracing::info!(
                 peer = self.client.target(),

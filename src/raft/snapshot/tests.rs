@@ -237,6 +237,29 @@ fn an_unreachable_receiver_fails_immediately() {
 }
 
 #[test]
+fn a_transfer_to_a_hanging_receiver_ends_when_its_pin_is_revoked() {
+    run(async {
+        let mut node = sender().await;
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (addr, store) = (listener.local_addr().unwrap().to_string(), node.store.clone());
+        let pins = store.reader_pins();
+        let revoke = async {
+            let connection = listener.accept().await.unwrap();
+            let reader = pins.list().remove(0);
+            assert_eq!(reader.receiver, Some(2));
+            pins.revoke(reader.id);
+            connection
+        };
+        let (sent, _connection) = tokio::join!(send(&mut node, &addr, unlimited(TIMEOUTS)), revoke);
+        let error = sent.unwrap_err();
+        assert!(error.contains("disk almost full"), "{error}");
+        while !pins.list().is_empty() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    });
+}
+
+#[test]
 fn a_receiver_with_a_higher_vote_rejects_the_snapshot() {
     run(async {
         let mut node = sender().await;

@@ -208,13 +208,8 @@ async fn apply_batch(
     let StateMachine { store, stages, .. } = machine;
     planted!("apply-before-commit" =>
         super::planted_bugs::respond_to_applied(store, &mut entries, &mut responders));
-    // openraft saves the committed log id before it applies entries. It is absent only in tests without Raft.
-    if let (Some(committed), Some(last)) = (store.log().committed(), entries.last()) {
-        assert!(
-            last.log_id.index <= committed.index,
-            "I8: cannot apply {}: only {committed} is committed",
-            last.log_id
-        );
+    if let Some(last) = entries.last() {
+        assert_committed_and_durable(store.log(), last.log_id)?;
     }
     stages.applying(entries.last().map_or(0, |entry| entry.log_id.index));
     // A client may ask any member for an outcome, whereas a member asks only itself. A responder is no reason
@@ -244,6 +239,24 @@ async fn apply_batch(
             responder.send(result);
         }
     }
+    Ok(())
+}
+
+/// Panics unless the index may refer to the entries up to `last`. (I3)
+fn assert_committed_and_durable(log: &nezha_vlog::Log, last: nezha_vlog::LogId) -> io::Result<()> {
+    // openraft saves the committed log id before it applies entries. It is absent only in tests without Raft.
+    if let Some(committed) = log.committed() {
+        assert!(
+            last.index <= committed.index,
+            "I3, I8: cannot apply {last}: only {committed} is committed"
+        );
+    }
+    // The durable log id would not do: it can go back while a purge waits for its sync.
+    let seq = log.seq_of(last.index..last.index + 1).map_err(to_io)?;
+    assert!(
+        seq <= log.durable_seq() || planted!("flush-without-log"),
+        "I3: cannot apply {last}: it is not durable on this node"
+    );
     Ok(())
 }
 

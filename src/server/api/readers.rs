@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 
-use nezha_api::errors::{self, CallError};
-use nezha_store::Store;
+use nezha_api::errors::{self, CallError, Reason};
+use nezha_store::{PinRevoked, Store};
 use tokio::sync::Semaphore;
+use tonic::Code;
 
 use crate::gate::call_context::CallContext;
 use crate::memory::Limit;
@@ -12,6 +13,17 @@ use crate::node_state::Responder;
 
 /// Maximum number of threads in each pool; further reads wait in order.
 const THREADS_MAX: usize = 64;
+
+/// Returns the error for a call whose reader has lost its pin: SCAN_EXPIRED.
+pub fn revoked_error(call: &CallContext) -> CallError {
+    let text = format!("{}: {PinRevoked}", call.account.accountant().node);
+    if call.is_etcd {
+        // etcd has no such error. Its clients repeat a read after this code.
+        errors::plain(Code::Unavailable, text)
+    } else {
+        errors::refused(Reason::ScanExpired, &text)
+    }
+}
 
 /// Runs reads on blocking threads.
 pub struct Readers {
@@ -67,8 +79,8 @@ impl Readers {
         self.store.executor().spawn_blocking(read).await.map_err(failed)
     }
 
-    /// Like [`Readers::run_cancelable`], but outside of the pools and without a deadline. For scans, which
-    /// have reserved their thread: their long steps must not delay gets.
+    /// Like [`Readers::run_cancelable`], but outside of the pools, and without a deadline or a pin. For
+    /// scans, which have reserved their thread: their long steps must not delay gets.
     pub async fn run_reserved<T: Send + 'static>(
         &self,
         read: impl FnOnce(&dyn Fn() -> bool) -> T + Send + 'static,
@@ -78,8 +90,8 @@ impl Readers {
         self.spawn(move || read(&|| waiting.strong_count() == 0)).await
     }
 
-    /// Like [`Readers::run`], but ends at the deadline. `read` receives a function that returns true when the
-    /// caller no longer waits.
+    /// Like [`Readers::run`], for a long read: ends at the deadline, or when it loses its pin. `read`
+    /// receives a function that returns true when the caller no longer waits.
     pub async fn run_cancelable<T: Send + 'static>(
         &self,
         call: &CallContext,
@@ -87,7 +99,14 @@ impl Readers {
     ) -> Result<T, CallError> {
         let caller = Arc::new(());
         let waiting = Arc::downgrade(&caller);
-        let read = self.run(call, move || read(&|| waiting.strong_count() == 0));
-        call.wait_for("the keys to be read", read).await?
+        let pin = self.store.reader_pins().register("range");
+        let handle = pin.handle();
+        let read = self.run(call, move || {
+            let _pin = pin;
+            read(&|| waiting.strong_count() == 0)
+        });
+        let read = call.wait_for("the keys to be read", handle.unless_revoked(read));
+        // Boxed, because each wrapper would add a copy of the future to the memory of each call.
+        Box::pin(read).await?.map_err(|_| revoked_error(call))?
     }
 }

@@ -3,13 +3,10 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use nezha_gc::policy::{HISTORY_BYTES_MIN, HistoryLimit};
 
 use super::error::ConfigError;
 
-/// Lowest limit of the history, in bytes.
-pub const HISTORY_BYTES_MIN: u64 = 1 << 20;
-/// Default limit of the history of a small store, in bytes.
-const HISTORY_BYTES_DEFAULT: u64 = 1 << 30;
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Options of the history.
@@ -75,15 +72,11 @@ pub struct HistoryConfig {
 }
 
 impl HistoryConfig {
-    /// Returns the limit in bytes for a store with `live_bytes` on large disks; 0: the history is off.
-    pub fn limit(&self, live_bytes: u64) -> u64 {
-        // The default grows in steps, so that it seldom changes.
-        let quarter_of_live = live_bytes / HISTORY_BYTES_DEFAULT * (HISTORY_BYTES_DEFAULT / 4);
+    /// Returns the limit on large disks.
+    pub fn limit(&self) -> HistoryLimit {
         match self.mode {
-            HistoryMode::On => self
-                .bytes_max
-                .unwrap_or(quarter_of_live.max(HISTORY_BYTES_DEFAULT)),
-            HistoryMode::Off => 0,
+            HistoryMode::On => self.bytes_max.map_or(HistoryLimit::Relative, HistoryLimit::Fixed),
+            HistoryMode::Off => HistoryLimit::Fixed(0),
         }
     }
 }

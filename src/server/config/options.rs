@@ -151,8 +151,8 @@ pub struct Config {
     /// Interval between scrubs, which verify all checksums of this member; 0s: only with `kvctl scrub`
     #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = parse_duration)]
     pub scrub_interval: Duration,
-    /// Limit on space amplification: bytes of log and values per live byte. Near the limit, writes are
-    /// delayed, then rejected. Only with --gc auto
+    /// Limit on space amplification: bytes of log and values per live byte. It is the target of gc: near it,
+    /// puts slow down to the pace of gc, but none is rejected. Only with --gc auto
     #[arg(long = "space-amplification-max", value_name = "RATIO", default_value = "2.0")]
     #[arg(value_parser = parse_per_mille)]
     pub space_amplification_max_per_mille: u32,

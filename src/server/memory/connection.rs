@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use nezha_api::errors::CallError;
 use tokio::sync::{Semaphore, SetOnce};
 use tokio::time::Instant;
 
@@ -81,8 +82,9 @@ pub struct Connection {
     /// Why the connection must end. Only the accountant sets it.
     pub cut_off: SetOnce<String>,
     pub limits: ClientLimits,
-    /// The hash of each read whose streamed response has expired recently, and the time of the expiry.
-    pub expired_reads: Mutex<Vec<(u64, Instant)>>,
+    /// The hash of each read whose streamed response has expired recently, the time of the expiry, and the
+    /// error for its retry.
+    pub expired_reads: Mutex<Vec<(u64, Instant, CallError)>>,
     /// Slots in the queues of the accountant.
     pub(super) queued: [Semaphore; PURPOSES],
     /// For each purpose: when the client last read a response while a task waited for its earlier calls.

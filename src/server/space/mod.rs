@@ -4,4 +4,4 @@
 pub mod catch_up_controller;
 pub mod write_admission;
 
-pub use write_admission::{Space, WriteController, WriteStallCause};
+pub use write_admission::{WriteController, WriteStallCause};

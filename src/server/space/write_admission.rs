@@ -1,15 +1,13 @@
-//! Write stalls: delays writes near the limit on space amplification, and rejects them before it is exceeded.
+//! Admits writes: delays puts to the pace that `nezha_gc::policy` has decided, and rejects writes that do not
+//! fit on a disk.
 //!
-//! Writes are also rejected if they would take the disk space that gc and deletes need ([`DiskBudget`]): on
-//! this node, or on a follower without which no majority can store them.
-//!
-//! The space limit applies to this node only, and only where writes are proposed: on the leader.
+//! A write does not fit if it would take the space that gc and deletes need ([`DiskBudget`]): on this node,
+//! or on a follower without which no majority can store it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
-use nezha_gc::plan::{Pressure, SpaceState};
+use nezha_gc::rate_limiter::{RateLimiter, UNBOUNDED};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -17,72 +15,8 @@ use nezha_store::{Disk, DiskBudget, PendingWrite, WriteKind};
 
 use crate::platform::Mutex;
 
-/// Minimum rate of delayed writes, in bytes per second.
-const DELAYED_RATE_MIN: u64 = 64 << 10;
 /// The largest put of etcd. A larger one that does not fit does not make the member unhealthy.
 const ORDINARY_PUT_BYTES_MAX: u64 = 1536 << 10;
-
-/// Space of this node, as last measured.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Space {
-    /// Size of log and values compared with the space limit; `None` without automatic gc, because there is no
-    /// limit then.
-    pub pressure: Option<Pressure>,
-    /// An operator has paused gc.
-    pub paused: bool,
-    /// The disk.
-    pub disk: Disk,
-    /// Mean write rate while no write was delayed, in bytes per second.
-    pub unstalled_bytes_per_second: u64,
-    /// [`DiskBudget::admitted_bytes`] before the measurement. `pressure` may lack all later writes.
-    pub admitted_bytes: u64,
-}
-
-impl Space {
-    /// Whether gc has priority over the foreground.
-    pub fn is_urgent(&self) -> bool {
-        self.disk.is_short() || self.state() >= SpaceState::Urgent
-    }
-
-    /// Returns the state of the space pressure; `Calm` without a limit.
-    pub fn state(&self) -> SpaceState {
-        self.pressure.map_or(SpaceState::Calm, |pressure| pressure.state)
-    }
-
-    /// Returns the bytes by which the files can grow before writes are delayed or rejected.
-    pub fn spare_bytes(&self, is_leader: bool) -> u64 {
-        let limited = self.pressure.filter(|_| is_leader);
-        let below_limit = limited.map(|pressure| pressure.slow_bytes.saturating_sub(pressure.file_bytes));
-        self.disk.available_bytes().min(below_limit.unwrap_or(u64::MAX))
-    }
-
-    /// Returns the condition that the space limit sets.
-    fn stall_condition(&self) -> WriteStallCondition {
-        let Some(pressure) = self.pressure else {
-            return WriteStallCondition::Normal;
-        };
-        match pressure.state {
-            SpaceState::Calm | SpaceState::Urgent => WriteStallCondition::Normal,
-            SpaceState::Slow => {
-                let normal = u128::from(self.unstalled_bytes_per_second);
-                let rate = normal * u128::from(pressure.write_per_mille) / 1000;
-                let rate = u64::try_from(rate).unwrap_or(u64::MAX);
-                WriteStallCondition::Delayed {
-                    bytes_per_second: rate.max(DELAYED_RATE_MIN),
-                }
-            }
-            SpaceState::Refuse => WriteStallCondition::Stopped,
-        }
-    }
-}
-
-/// Whether writes are admitted, as in RocksDB.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum WriteStallCondition {
-    Normal,
-    Delayed { bytes_per_second: u64 },
-    Stopped,
-}
 
 /// Why a write was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,8 +39,6 @@ pub enum WriteStallCause {
         /// Size of the put.
         needed: u64,
     },
-    /// Log and values are close to their space limit. The text has their sizes and the next step.
-    SpaceLimit(String),
 }
 
 /// Number of stalled writes since the start of the process.
@@ -121,14 +53,15 @@ pub struct WriteStalls {
 /// Admits, delays or rejects writes, depending on the space.
 #[derive(Debug)]
 pub struct WriteController {
-    space: watch::Sender<Space>,
+    disk: watch::Sender<Disk>,
     budget: Arc<DiskBudget>,
     /// Limit of `budget` for puts, from the free space of the follower `fullest_needed`.
     follower_limit: AtomicU64,
     /// Name of the follower with the least free space among those that a majority needs.
     fullest_needed: Mutex<String>,
-    /// Earliest time for the next delayed write.
-    next_delayed: Mutex<Instant>,
+    /// Highest rate of puts, in bytes per second.
+    pace: AtomicU64,
+    rate_limiter: Mutex<RateLimiter>,
     delayed: AtomicU64,
     rejected: AtomicU64,
     /// Size of the last rejected put up to [`ORDINARY_PUT_BYTES_MAX`]; 1 before the first one.
@@ -136,43 +69,24 @@ pub struct WriteController {
 }
 
 impl WriteController {
-    /// Creates a controller that admits every write until the first [`WriteController::update`].
+    /// Creates a controller that admits every write until the first [`WriteController::set_disk`].
     pub fn new(disk_reserve_bytes: u64, budget: Arc<DiskBudget>) -> WriteController {
-        let space = Space {
-            pressure: None,
-            paused: false,
-            disk: Disk::unmeasured(disk_reserve_bytes),
-            unstalled_bytes_per_second: 0,
-            admitted_bytes: 0,
-        };
         WriteController {
-            space: watch::Sender::new(space),
+            disk: watch::Sender::new(Disk::unmeasured(disk_reserve_bytes)),
             budget,
             follower_limit: AtomicU64::new(u64::MAX),
             fullest_needed: Mutex::default(),
-            next_delayed: Mutex::new(Instant::now()),
+            pace: AtomicU64::new(UNBOUNDED),
+            rate_limiter: Mutex::new(RateLimiter::new(Instant::now().into_std())),
             delayed: AtomicU64::new(0),
             rejected: AtomicU64::new(0),
             rejected_put_bytes: AtomicU64::new(1),
         }
     }
 
-    /// Returns the space as last measured.
-    pub fn space(&self) -> Space {
-        *self.space.borrow()
-    }
-
-    /// Returns the space that decides about write stalls: the last measurement, and the writes since then.
-    pub fn current_space(&self) -> Space {
-        let (space, admitted_bytes) = (self.space(), self.budget.admitted_bytes());
-        let more = admitted_bytes.saturating_sub(space.admitted_bytes);
-        Space {
-            pressure: space
-                .pressure
-                .map(|old| old.with_file_bytes(old.file_bytes + more)),
-            admitted_bytes,
-            ..space
-        }
+    /// Returns the disk as last measured.
+    pub fn disk(&self) -> Disk {
+        *self.disk.borrow()
     }
 
     /// Returns the number of stalled writes.
@@ -183,9 +97,17 @@ impl WriteController {
         }
     }
 
-    /// Sets the measured space, and wakes stalled writes.
-    pub fn update(&self, space: Space) {
-        self.space.send_replace(space);
+    /// Sets the measured disk, and wakes the writes that wait for space.
+    pub fn set_disk(&self, disk: Disk) {
+        self.disk.send_replace(disk);
+    }
+
+    /// Sets the highest rate of puts, in bytes per second; `None`: no limit.
+    pub fn set_pace(&self, pace: Option<u64>) {
+        self.pace.store(pace.unwrap_or(UNBOUNDED), Ordering::Relaxed);
+        if pace.is_none() {
+            *self.rate_limiter.lock() = RateLimiter::new(Instant::now().into_std());
+        }
     }
 
     /// Sets the follower that limits puts, with the limit of the [`DiskBudget`] that its free space allows.
@@ -203,18 +125,18 @@ impl WriteController {
         }
     }
 
-    /// Returns the condition for a write of `bytes`. The space limit ignores its size, which may exceed the
-    /// whole limit.
-    fn condition(&self, space: &Space, bytes: u64, kind: WriteKind) -> WriteStallCondition {
-        if self.budget.admitted_bytes() + bytes > self.limit(&space.disk, kind) {
-            return WriteStallCondition::Stopped;
-        }
-        space.stall_condition()
+    fn fits(&self, disk: &Disk, bytes: u64, kind: WriteKind) -> bool {
+        self.budget.admitted_bytes() + bytes <= self.limit(disk, kind)
     }
 
-    /// Returns why a write of `bytes` is stalled.
-    fn cause(&self, space: &Space, bytes: u64, kind: WriteKind) -> WriteStallCause {
-        let (disk, admitted) = (&space.disk, self.budget.admitted_bytes());
+    /// Returns the pace for a write, in bytes per second. Deletes have none.
+    fn pace(&self, kind: WriteKind) -> Option<u64> {
+        Some(self.pace.load(Ordering::Relaxed)).filter(|pace| kind == WriteKind::Put && *pace != UNBOUNDED)
+    }
+
+    /// Returns why a write of `bytes` does not fit.
+    fn cause(&self, disk: &Disk, bytes: u64, kind: WriteKind) -> WriteStallCause {
+        let admitted = self.budget.admitted_bytes();
         if admitted + bytes > disk.limit(kind) {
             return WriteStallCause::Disk {
                 free: self.budget.free_bytes(disk),
@@ -222,73 +144,55 @@ impl WriteController {
                 accepts_deletes: kind == WriteKind::Put && admitted < disk.limit(WriteKind::Delete),
             };
         }
-        let free = self.limit(disk, kind).saturating_sub(admitted);
-        match space.pressure.filter(|_| bytes <= free) {
-            Some(pressure) if space.paused => {
-                WriteStallCause::SpaceLimit(format!("{pressure}; gc is paused, run `kvctl gc resume`"))
-            }
-            Some(pressure) => WriteStallCause::SpaceLimit(pressure.to_string()),
-            None => WriteStallCause::Follower {
-                name: self.fullest_needed.lock().clone(),
-                free,
-                needed: bytes,
-            },
+        WriteStallCause::Follower {
+            name: self.fullest_needed.lock().clone(),
+            free: self.limit(disk, kind).saturating_sub(admitted),
+            needed: bytes,
         }
     }
 
     /// Whether a write of `bytes` would be admitted now without a delay.
     pub fn admits_now(&self, bytes: u64, kind: WriteKind) -> bool {
-        self.condition(&self.current_space(), bytes, kind) == WriteStallCondition::Normal
+        self.pace(kind).is_none() && self.fits(&self.disk(), bytes, kind)
     }
 
     /// Returns why a put like the last rejected one, or the smallest put, would be rejected now; `None` if it
     /// would be admitted.
     pub fn write_stall_cause(&self) -> Option<WriteStallCause> {
-        let (space, bytes) = (
-            self.current_space(),
-            self.rejected_put_bytes.load(Ordering::Relaxed),
-        );
-        let is_stopped = self.condition(&space, bytes, WriteKind::Put) == WriteStallCondition::Stopped;
-        is_stopped.then(|| self.cause(&space, bytes, WriteKind::Put))
+        let disk = self.disk();
+        let bytes = self.rejected_put_bytes.load(Ordering::Relaxed);
+        (!self.fits(&disk, bytes, WriteKind::Put)).then(|| self.cause(&disk, bytes, WriteKind::Put))
     }
 
     /// Admits a write of `bytes`; waits until `deadline` at most.
     ///
-    /// Errors: the write was still stalled at `deadline`; nothing was proposed.
+    /// Errors: the write did not fit on a disk until `deadline`; nothing was proposed.
     pub async fn admit(
         &self,
         bytes: u64,
         kind: WriteKind,
         deadline: Instant,
     ) -> Result<PendingWrite, WriteStallCause> {
-        let mut waited = false;
+        let slot = self
+            .pace(kind)
+            .and_then(|pace| self.reserve_slot(bytes, pace, deadline));
+        if let Some(slot) = slot {
+            tokio::time::sleep_until(slot).await;
+        }
+        let mut waited = slot.is_some();
         let mut updates = None;
         loop {
-            let mut space = self.current_space();
-            let has_slot = match self.condition(&space, bytes, kind) {
-                WriteStallCondition::Normal => true,
-                WriteStallCondition::Delayed { bytes_per_second } => {
-                    let slot = self.reserve_slot(bytes, bytes_per_second, deadline);
-                    if let Some(slot) = slot {
-                        waited |= slot > Instant::now();
-                        tokio::time::sleep_until(slot).await;
-                        space = self.current_space();
-                    }
-                    slot.is_some()
-                }
-                WriteStallCondition::Stopped => false,
-            };
-            // Concurrent writes may have taken the disk space since the check above.
-            if has_slot && let Some(pending) = self.budget.try_admit(bytes, self.limit(&space.disk, kind)) {
+            let disk = self.disk();
+            if let Some(pending) = self.budget.try_admit(bytes, self.limit(&disk, kind)) {
                 self.delayed.fetch_add(u64::from(waited), Ordering::Relaxed);
                 return Ok(pending);
             }
             let Some(updates) = &mut updates else {
                 // Check again after subscribing: a subscriber does not see earlier updates.
-                updates = Some(self.space.subscribe());
+                updates = Some(self.disk.subscribe());
                 continue;
             };
-            let cause = self.cause(&space, bytes, kind);
+            let cause = self.cause(&disk, bytes, kind);
             if matches!(cause, WriteStallCause::Disk { .. }) {
                 self.budget.record_stopped(bytes);
             }
@@ -306,21 +210,24 @@ impl WriteController {
         }
     }
 
-    /// Returns when a delayed write may continue, in order of arrival; `None` if that is after `deadline`.
-    fn reserve_slot(&self, bytes: u64, bytes_per_second: u64, deadline: Instant) -> Option<Instant> {
-        let mut next = self.next_delayed.lock();
-        let slot = (*next).max(Instant::now());
-        if slot > deadline {
-            return None;
+    /// Returns when a put may continue, in order of arrival; `None`: now.
+    ///
+    /// The pace takes at most half of the time until `deadline`, so that it never fails a put.
+    fn reserve_slot(&self, bytes: u64, pace: u64, deadline: Instant) -> Option<Instant> {
+        let now = Instant::now();
+        let latest = now + deadline.saturating_duration_since(now) / 2;
+        let mut rate_limiter = self.rate_limiter.lock();
+        let slot = Instant::from_std(rate_limiter.available_at());
+        if slot <= latest {
+            rate_limiter.consume(now.into_std(), bytes, pace);
         }
-        *next = slot + Duration::from_secs_f64(bytes as f64 / bytes_per_second as f64);
-        Some(slot)
+        Some(slot.min(latest)).filter(|slot| *slot > now)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use nezha_gc::plan::{Limits, Usage, pressure};
+    use std::time::Duration;
 
     use super::*;
 
@@ -330,28 +237,11 @@ mod tests {
         WriteController::new(100 * MIB, Arc::default())
     }
 
-    /// Returns the result of a measurement.
-    fn space(controller: &WriteController, file_bytes: u64, free_bytes: u64) -> Space {
-        let before = controller.space().disk;
+    fn measure(controller: &WriteController, free_bytes: u64) {
         let disk = controller
             .budget
-            .measure(before, false, || Ok::<_, ()>(free_bytes));
-        let limits = Limits {
-            space_floor_bytes: 0,
-            segment_bytes: MIB,
-            ..Limits::default()
-        };
-        let usage = Usage {
-            file_bytes,
-            live_bytes: 1000 * MIB,
-        };
-        Space {
-            pressure: Some(pressure(&[], usage, &limits)),
-            paused: false,
-            disk: disk.unwrap(),
-            unstalled_bytes_per_second: 10 * MIB,
-            admitted_bytes: controller.budget.admitted_bytes(),
-        }
+            .measure(controller.disk(), false, || Ok::<_, ()>(free_bytes));
+        controller.set_disk(disk.unwrap());
     }
 
     fn soon() -> Instant {
@@ -359,73 +249,27 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn writes_are_delayed_then_rejected_with_a_cause() {
+    async fn the_pace_delays_puts_and_rejects_none() {
         let controller = new_controller();
-        controller.update(space(&controller, 1000 * MIB, 1000 * MIB));
-        let start = Instant::now();
-        controller.admit(100 * MIB, WriteKind::Put, soon()).await.unwrap();
-        assert_eq!(controller.write_stalls(), WriteStalls::default());
-
-        // Half way between the two thresholds: half of 10 MiB per second.
-        let half = space(&controller, 1894 * MIB, 10_000 * MIB);
-        let rate = 10 * MIB * half.pressure.unwrap().write_per_mille / 1000;
-        assert!((4 * MIB..6 * MIB).contains(&rate), "{rate}");
-        controller.update(half);
-        for _ in 0..3 {
-            controller.admit(MIB, WriteKind::Put, soon()).await.unwrap();
+        controller.set_pace(Some(MIB));
+        for (kind, mib, seconds) in [
+            (WriteKind::Put, 2, 0),
+            (WriteKind::Put, 100, 2),
+            (WriteKind::Delete, 1, 0),
+            (WriteKind::Put, 1, 5),
+        ] {
+            let start = Instant::now();
+            controller.admit(mib * MIB, kind, soon()).await.unwrap();
+            assert_eq!(start.elapsed().as_secs(), seconds, "{kind:?} of {mib} MiB");
         }
-        // The third write waits for the two before it.
-        assert!(
-            start.elapsed() >= Duration::from_millis(300),
-            "{:?}",
-            start.elapsed()
-        );
         assert_eq!(controller.write_stalls().delayed, 2);
-        let error = controller
-            .admit(MIB, WriteKind::Put, Instant::now())
-            .await
-            .unwrap_err();
-        assert!(format!("{error:?}").contains("writes are delayed"), "{error:?}");
-
-        controller.update(Space {
-            paused: true,
-            ..space(&controller, 1990 * MIB, 10_000 * MIB)
-        });
-        let error = controller
-            .admit(1, WriteKind::Put, Instant::now() + Duration::from_millis(20))
-            .await
-            .unwrap_err();
-        let text = format!("{error:?}");
-        assert!(
-            text.contains("writes are rejected") && text.contains("gc resume"),
-            "{text}"
-        );
-        assert_eq!(controller.write_stalls().rejected, 2);
+        assert_eq!(controller.write_stall_cause(), None);
     }
 
-    /// Writes admitted since the last measurement count.
     #[tokio::test(start_paused = true)]
     async fn writes_stop_between_two_measurements() {
         let controller = new_controller();
-        controller.update(space(&controller, 1800 * MIB, 10_000 * MIB));
-        let mut admitted = 0;
-        while controller
-            .admit(MIB, WriteKind::Put, Instant::now())
-            .await
-            .is_ok()
-        {
-            admitted += 1;
-        }
-        assert!((50..=150).contains(&admitted), "{admitted}");
-        // Regression: the status and the error reported the state of the last measurement.
-        assert!(controller.current_space().state() >= SpaceState::Slow);
-        let error = controller.admit(MIB, WriteKind::Put, Instant::now()).await;
-        assert!(
-            format!("{error:?}").contains("until gc has freed space"),
-            "{error:?}"
-        );
-        let controller = new_controller();
-        controller.update(space(&controller, 0, 150 * MIB));
+        measure(&controller, 150 * MIB);
         let mut admitted = 0;
         while controller
             .admit(MIB, WriteKind::Put, Instant::now())
@@ -435,16 +279,6 @@ mod tests {
             admitted += 1;
         }
         assert_eq!(admitted, 50);
-    }
-
-    /// Regression: a slow measurement made the controller forget the writes during it.
-    #[tokio::test(start_paused = true)]
-    async fn writes_during_a_measurement_count() {
-        let controller = new_controller();
-        let measured = space(&controller, 1800 * MIB, 10_000 * MIB);
-        controller.admit(200 * MIB, WriteKind::Put, soon()).await.unwrap();
-        controller.update(measured);
-        assert_eq!(controller.current_space().state(), SpaceState::Refuse);
     }
 
     /// Regression: deletes were rejected too, and only a restart with another reserve helped.
@@ -461,14 +295,14 @@ mod tests {
                 }
             )
         };
-        controller.update(space(&controller, 0, 80 * MIB));
+        measure(&controller, 80 * MIB);
         assert!(controller.write_stall_cause().is_some());
         assert!(accepts_deletes(admit(1, WriteKind::Put).await.unwrap_err()));
         assert!(admit(1, WriteKind::Delete).await.is_ok());
         assert!(!accepts_deletes(
             admit(6 * MIB, WriteKind::Delete).await.unwrap_err()
         ));
-        controller.update(space(&controller, 0, 74 * MIB));
+        measure(&controller, 74 * MIB);
         assert!(admit(1, WriteKind::Delete).await.is_err());
         assert!(!accepts_deletes(admit(1, WriteKind::Put).await.unwrap_err()));
     }
@@ -476,14 +310,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn stalled_write_continues_once_space_is_freed() {
         let controller = Arc::new(new_controller());
-        controller.update(space(&controller, 1000 * MIB, 10 * MIB));
-        assert!(controller.space().is_urgent());
+        measure(&controller, 10 * MIB);
+        assert!(controller.disk().is_short());
         let waiting = tokio::spawn({
             let controller = controller.clone();
             async move { controller.admit(MIB, WriteKind::Put, soon()).await }
         });
         tokio::task::yield_now().await;
-        controller.update(space(&controller, 1000 * MIB, 126 * MIB));
+        measure(&controller, 126 * MIB);
         waiting.await.unwrap().unwrap();
         let waited = WriteStalls {
             delayed: 1,

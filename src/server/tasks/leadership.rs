@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use nezha_gc::plan::SpaceState;
 use nezha_raft::{AdminError, Handicap};
 use tokio::time::{Instant, sleep};
 
@@ -41,15 +40,12 @@ impl Leadership {
         } = &*self.node;
         let mut full_since = None;
         loop {
-            let (space, leader) = (
-                self.write_controller.space(),
-                responder.leader_info().leader.clone(),
-            );
-            raft.set_lacks_space(space.disk.low || space.state() == SpaceState::Refuse);
-            full_since = space.disk.low.then(|| full_since.unwrap_or_else(Instant::now));
+            let is_disk_low = self.write_controller.disk().low;
+            let leader = responder.leader_info().leader.clone();
+            raft.set_lacks_space(is_disk_low);
+            full_since = is_disk_low.then(|| full_since.unwrap_or_else(Instant::now));
             let must_transfer = |handicap: &Handicap| match handicap {
                 Handicap::None | Handicap::Stopping => false,
-                // A write stall alone is no reason: the next leader would reach the same limit.
                 Handicap::NoSpace => full_since.is_some_and(|since| since.elapsed() >= DISK_FULL_DELAY),
                 Handicap::HangingDisk => !planted!("hung-leader-stays"),
                 _ => true,

@@ -4,6 +4,7 @@ pub(crate) mod auto_membership;
 pub mod certificate_expiry;
 pub mod compactor;
 pub mod gc;
+mod index_compaction;
 mod leadership;
 pub(crate) mod lease_expiry;
 mod replica_check;
@@ -70,12 +71,7 @@ impl Tasks {
             node.clone(),
             dialer,
         );
-        let compactor = Compactor::new(
-            config.history,
-            node.raft.clone(),
-            node.store.clone(),
-            gc.write_controller().clone(),
-        );
+        let compactor = Compactor::new(config.history, node.raft.clone(), node.store.clone(), gc.clone());
         Self {
             gc,
             compactor: Arc::new(compactor),
@@ -91,6 +87,7 @@ impl Tasks {
     pub fn start(&self, config: &Config, node: &Arc<NodeState>, dialer: Dialer, own_hash: OwnHash) {
         let (raft, store, writes) = (&node.raft, &node.store, self.gc.write_controller());
         spawn(self.gc.clone().run());
+        spawn(self.gc.clone().delete_released_files());
         spawn(self.gc.clone().monitor_space());
         spawn(self.gc.clone().monitor_followers());
         spawn(self.certificates.clone().run());
@@ -101,10 +98,12 @@ impl Tasks {
         spawn(become_ready(node.clone(), config.initial_cluster_state.clone()));
         spawn(Leadership::new(node.clone(), writes.clone()).run());
         spawn(self.auto_membership.clone().run());
-        // A simulation has its own comparison of the replicas. The pauses of a scrub depend on real time.
+        // A simulation has its own comparison of the replicas, and no RocksDB. The pauses of a scrub depend
+        // on real time.
         if !store.executor().is_simulated() {
             spawn(ReplicaCheck::new(node.clone(), own_hash, dialer).run());
             spawn(self.scrubber.clone().run());
+            spawn(index_compaction::run(store.clone()));
         }
     }
 }

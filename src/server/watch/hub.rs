@@ -17,7 +17,7 @@ use super::range_index::{KeyRange, RangeIndex};
 use super::selection::Watch;
 use crate::metrics::{WATCH_EVENTS, WATCH_HISTORY_READS, WATCH_STREAMS, WATCHES};
 use crate::platform::{Mutex, MutexGuard};
-use nezha_store::index::IndexError;
+use nezha_store::index::{IndexError, PackedList};
 use nezha_store::{ApplyContext, ApplyResult, Change, Store};
 
 /// Maximum memory of the [`ChangeIndex`], in bytes: about a million changes of short keys.
@@ -199,7 +199,7 @@ impl Applier for Hub {
     fn publish_snapshot(&self) {
         let super_version = self.store.super_version();
         let revision = super_version.index().revision();
-        self.publish(Vec::new(), &EventFiles::of(&super_version), revision);
+        self.publish(PackedList::default(), &EventFiles::of(&super_version), revision);
     }
 }
 
@@ -215,8 +215,8 @@ impl Hub {
             self.is_skipping_changes.send_replace(registry.inboxes.is_empty());
             !registry.inboxes.is_empty()
         };
-        let changes = RefCell::new(Vec::new());
-        let collect = |list| changes.borrow_mut().extend(list);
+        let changes = RefCell::new(PackedList::default());
+        let collect = |list| changes.borrow_mut().append(list);
         let results = apply(&ApplyContext {
             on_changes: has_watchers.then_some(&collect),
             ..context
@@ -230,7 +230,7 @@ impl Hub {
 
     /// Publishes the revisions up to `revision`. Unless `changes` has all of them, every watch searches the
     /// history.
-    pub(super) fn publish(&self, changes: Vec<Change>, origin: &EventFiles, revision: u64) {
+    pub(super) fn publish(&self, mut changes: PackedList<Change>, origin: &EventFiles, revision: u64) {
         let mut registry = self.registry.lock();
         let first = registry.publishing + 1;
         if revision < first {
@@ -238,8 +238,8 @@ impl Hub {
         }
         registry.publishing = revision;
         // Counts the revisions, because a bump can leave a gap anywhere in the batch.
-        if changes.chunk_by(|a, b| a.revision == b.revision).count() as u64 == revision + 1 - first {
-            for change in &changes {
+        if count_revisions(&changes) == revision + 1 - first {
+            for change in changes.iter() {
                 let own_filter = if change.new.is_some() { (0, 1) } else { (1, 0) };
                 for filter in [(0, 0), own_filter] {
                     notify(&mut registry, filter, change.revision, |all| {
@@ -250,7 +250,7 @@ impl Hub {
             }
             drop(registry);
             let mut cache = self.cache.write();
-            for (count, change) in (1..).zip(changes) {
+            for (count, change) in (1..).zip(changes.drain()) {
                 cache.push(Event::new(change, origin, true));
                 if count % LOCKED_STEPS_MAX == 0 {
                     RwLockWriteGuard::bump(&mut cache);
@@ -326,4 +326,14 @@ impl Hub {
         let notifications = inbox.map(|inbox| std::mem::take(&mut inbox.notifications));
         (notifications.unwrap_or_default(), registry.published)
     }
+}
+
+/// Returns the number of distinct revisions in `changes`, which are in order.
+fn count_revisions(changes: &PackedList<Change>) -> u64 {
+    let (mut count, mut last) = (0, 0);
+    for change in changes.iter() {
+        count += u64::from(change.revision != last);
+        last = change.revision;
+    }
+    count
 }

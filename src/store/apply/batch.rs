@@ -6,9 +6,12 @@ use std::ops::Bound;
 use bytes::Bytes;
 use nezha_vlog::{LogId, SegmentId};
 
+use super::bulk_delete::BulkDeletes;
 use super::change::Change;
 use crate::history::{HistoryWriter, PastChange};
-use crate::index::{AppliedState, Index, IndexEntry, IndexEntryMeta, IndexError, ScanRange, WriteSet};
+use crate::index::{
+    AppliedState, Index, IndexEntry, IndexEntryMeta, IndexError, PackedList, ScanRange, WriteSet,
+};
 use crate::system::SystemBatch;
 
 /// The keys and rows that a batch reads or writes.
@@ -20,9 +23,9 @@ pub(super) struct Batch<'a> {
     /// Revision of the current log entry, if it changes keys.
     pub(super) next_revision: u64,
     /// Changes of the current log entry; `None` if neither the history nor the caller needs them.
-    pub(super) changes: Option<Vec<Change>>,
+    pub(super) changes: Option<PackedList<Change>>,
     /// Buffer for the same changes in the form of the history.
-    pub(super) past_changes: Vec<PastChange>,
+    pub(super) past_changes: PackedList<PastChange>,
     pub(super) history: HistoryWriter,
     /// Oldest first.
     pub(super) dropped_buckets: Vec<u64>,
@@ -30,6 +33,7 @@ pub(super) struct Batch<'a> {
     slot_of: HashMap<Bytes, usize>,
     /// All slots in the order of their keys; updated by [`Batch::live_keys`].
     by_key: Vec<usize>,
+    pub(super) bulk_deletes: BulkDeletes,
     pub(super) system: SystemBatch<'a>,
     pub(super) live_delta: BTreeMap<SegmentId, i64>,
 }
@@ -56,14 +60,15 @@ impl<'a> Batch<'a> {
             index,
             is_importing: false,
             next_revision: 0,
-            changes: (lists_changes || state.history.is_on()).then(Vec::new),
+            changes: (lists_changes || state.history.is_on()).then(PackedList::default),
             state,
-            past_changes: Vec::new(),
+            past_changes: PackedList::default(),
             history: HistoryWriter::default(),
             dropped_buckets: Vec::new(),
             slots: Vec::new(),
             slot_of: HashMap::new(),
             by_key: Vec::new(),
+            bulk_deletes: BulkDeletes::default(),
             system: SystemBatch::new(index),
             live_delta: BTreeMap::new(),
         };
@@ -109,6 +114,10 @@ impl<'a> Batch<'a> {
         Ok(&mut self.slots[self.slot_of[key]])
     }
 
+    pub(super) fn has_slot(&self, key: &Bytes) -> bool {
+        self.slot_of.contains_key(key)
+    }
+
     /// Continues with the entry `log_id`.
     pub(super) fn advance(&mut self, log_id: LogId) -> Result<(), IndexError> {
         if let Some(applied) = self.state.applied
@@ -129,20 +138,21 @@ impl<'a> Batch<'a> {
     /// Returns the index entry of a key.
     pub(super) fn entry(&self, key: &Bytes) -> Result<Option<IndexEntry>, IndexError> {
         let slot = self.slot_of.get(key).map(|slot| &self.slots[*slot]);
-        match slot.filter(|slot| slot.is_changed) {
-            Some(slot) => Ok(slot.entry.clone()),
-            None => self.index.get(key),
+        match slot {
+            Some(slot) if slot.is_changed => Ok(slot.entry.clone()),
+            None if self.bulk_deletes.covers(key) => Ok(None),
+            _ => self.index.get(key),
         }
     }
 
     /// Returns the keys that the batch has changed, with their new entries.
-    pub(super) fn written(&self) -> impl Iterator<Item = (&Bytes, &Option<IndexEntry>)> {
+    pub(super) fn written(&self) -> impl Iterator<Item = (Bytes, Option<IndexEntry>)> {
         let changed = self.slots.iter().filter(|slot| slot.is_changed);
-        changed.map(|slot| (&slot.key, &slot.entry))
+        let with_slots = changed.map(|slot| (slot.key.clone(), slot.entry.clone()));
+        with_slots.chain(self.bulk_deletes.writes.iter())
     }
 
-    /// Returns the keys in `range` that exist, in ascending order. The caller has read the range into the
-    /// batch.
+    /// Returns the keys in `range` that exist and have a slot, in ascending order.
     pub(super) fn live_keys(&mut self, range: &ScanRange) -> Vec<Bytes> {
         let slots = &self.slots;
         if self.by_key.len() != slots.len() {
@@ -165,12 +175,11 @@ impl<'a> Batch<'a> {
 
     pub(super) fn into_write_set(mut self) -> WriteSet {
         let history = self.take_history_writes();
-        let entries = self.slots.into_iter();
+        let changed = self.slots.into_iter().filter(|slot| slot.is_changed);
+        let mut entries = self.bulk_deletes.writes;
+        entries.extend(changed.map(|slot| (slot.key, slot.entry)));
         WriteSet {
-            entries: entries
-                .filter(|slot| slot.is_changed)
-                .map(|slot| (slot.key, slot.entry))
-                .collect(),
+            entries,
             system: self.system.into_writes(),
             history,
             live_delta: self.live_delta,

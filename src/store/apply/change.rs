@@ -1,4 +1,4 @@
-//! Changes one key. Puts, deletes, transactions and revoked leases all use [`Batch::change_key`].
+//! Changes one key. `bulk_delete.rs` deletes the keys of a range or of a lease.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,9 @@ use nezha_api::{DELETED_KEY_BYTES_MAX, DELETED_KEYS_MAX};
 use nezha_vlog::{RecordRef, SegmentId, record_len};
 
 use super::batch::Batch;
-use crate::index::{AppliedState, IndexEntry, IndexEntryMeta, IndexError, ValueLocation};
+use crate::index::{
+    AppliedState, IndexEntry, IndexEntryMeta, IndexError, Pack, ValueLocation, pack_entry, unpack_entry,
+};
 use crate::system::lease;
 use crate::txn::{CommandError, Refusal};
 
@@ -27,6 +29,26 @@ pub struct Change {
     pub old: Option<IndexEntry>,
     /// The index entry after the change; `None` if the key was deleted.
     pub new: Option<IndexEntry>,
+}
+
+impl Pack for Change {
+    fn sort_key(&self) -> (u64, &[u8]) {
+        (self.revision, &self.key)
+    }
+
+    fn pack(&self, out: &mut Vec<u8>) {
+        pack_entry(self.old.as_ref(), out);
+        pack_entry(self.new.as_ref(), out);
+    }
+
+    fn unpack(revision: u64, key: Bytes, input: &mut &[u8]) -> Self {
+        Change {
+            revision,
+            key,
+            old: unpack_entry(input),
+            new: unpack_entry(input),
+        }
+    }
 }
 
 impl Batch<'_> {
@@ -56,22 +78,13 @@ impl Batch<'_> {
         key: &Bytes,
         replace: impl FnOnce(Option<IndexEntryMeta>) -> Option<IndexEntry>,
     ) -> Result<(), IndexError> {
-        let revision = self.next_revision;
-        self.state.revision = revision;
         let slot = self.slot(key)?;
         let before = slot.meta;
         let new = replace(before);
         let after = new.as_ref().map(IndexEntry::meta);
         (slot.meta, slot.is_changed) = (after, true);
         let old = std::mem::replace(&mut slot.entry, new.clone());
-        if let Some(changes) = &mut self.changes {
-            changes.push(Change {
-                revision,
-                key: key.clone(),
-                old,
-                new,
-            });
-        }
+        self.list_change(key, old, new);
         account(&mut self.state, &mut self.live_delta, key, before, after);
         let [old_lease, new_lease] = [before, after].map(|meta| meta.map_or(0, |meta| meta.lease));
         if old_lease != new_lease {
@@ -79,6 +92,19 @@ impl Batch<'_> {
             lease::attach(&mut self.system, new_lease, key, true)?;
         }
         Ok(())
+    }
+
+    /// Adds a change to those of the current log entry, which then has its own revision.
+    pub(super) fn list_change(&mut self, key: &Bytes, old: Option<IndexEntry>, new: Option<IndexEntry>) {
+        self.state.revision = self.next_revision;
+        if let Some(changes) = &mut self.changes {
+            changes.push(Change {
+                revision: self.next_revision,
+                key: key.clone(),
+                old,
+                new,
+            });
+        }
     }
 }
 

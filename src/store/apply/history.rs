@@ -9,7 +9,7 @@ use nezha_api::log::SetHistoryLimit;
 
 use super::batch::Batch;
 use crate::history::{HistoryReader, HistoryWriter, PastChange};
-use crate::index::{Bucket, HistoryWrites, IndexError};
+use crate::index::{Bucket, HistoryWrites, IndexError, PackedList};
 use crate::system::alarm;
 use crate::txn::{CommandError, Refusal, check_revision};
 
@@ -30,22 +30,22 @@ impl Batch<'_> {
         };
         let history = &mut self.state.history;
         if !history.is_on() {
-            return changes.clear();
+            *changes = PackedList::default();
+            return;
         }
-        let is_sorted = changes.is_sorted_by_key(|change| &change.key);
-        let changes = changes.drain(..).zip(0..).map(|(change, position)| PastChange {
-            revision: change.revision,
-            key: change.key,
-            position,
-            time_ms: history.time_ms,
-            is_delete: change.new.is_none(),
-            old: change.old,
-        });
-        self.past_changes.extend(changes);
-        if !is_sorted {
-            self.past_changes.sort_by(|a, b| a.key.cmp(&b.key));
+        let mut bytes = 0;
+        for (change, position) in changes.drain().zip(0..) {
+            let change = PastChange {
+                revision: change.revision,
+                key: change.key,
+                position,
+                time_ms: history.time_ms,
+                is_delete: change.new.is_none(),
+                old: change.old,
+            };
+            bytes += change.bytes();
+            self.past_changes.push(change);
         }
-        let bytes: u64 = self.past_changes.iter().map(PastChange::bytes).sum();
         // A bucket with compacted revisions must not grow, or it could never be dropped. A bucket above the
         // limit would be dropped with a revision that fits.
         let is_complete = |last: &Bucket| {
@@ -61,10 +61,25 @@ impl Batch<'_> {
         }
         let bucket = history.buckets.last_mut().expect("added above");
         bucket.bytes += bytes;
-        for change in self.past_changes.drain(..) {
+        for change in self.past_changes.drain_sorted() {
             self.history.push(bucket.first, change);
         }
         self.shrink_history(self.state.history.bytes_max);
+    }
+
+    /// Panics unless the history is within its limit, and starts early enough for a read at the compacted
+    /// revision. Both hold after each log entry. (I14)
+    pub(super) fn assert_history_bounds(&self) {
+        let (history, revision) = (&self.state.history, self.state.revision);
+        assert!(
+            history.bytes() <= history.bytes_max,
+            "I14: the history exceeds its limit: {history:?}"
+        );
+        let oldest = self.state.compacted().max(1);
+        assert!(
+            oldest <= revision && self.state.oldest_changes() <= oldest + 1,
+            "I14: the history cannot serve the revisions from {oldest} to {revision}: {history:?}"
+        );
     }
 
     /// Sets the time of later changes.
@@ -229,14 +244,27 @@ impl Batch<'_> {
     /// bytes. (I15)
     pub(super) fn take_history_writes(&mut self) -> HistoryWrites {
         self.history.end_block();
+        let of_keys: i64 = self.live_delta.values().sum();
         let mut writes = self.history.take(&mut self.live_delta);
+        self.subtract_dropped_buckets(&mut writes);
+        let of_history: i64 = writes.value_delta.values().sum();
+        assert_eq!(
+            self.live_delta.values().sum::<i64>(),
+            of_keys + of_history,
+            "I15: the live bytes must change by {of_keys} for the keys and by {of_history} for the history"
+        );
+        writes
+    }
+
+    fn subtract_dropped_buckets(&mut self, writes: &mut HistoryWrites) {
         let (Some(first), Some(last)) = (self.dropped_buckets.first(), self.dropped_buckets.last()) else {
-            return writes;
+            return;
         };
         writes.dropped = *first..last + 1;
-        writes
-            .rows
-            .retain(|(bucket, ..)| !writes.dropped.contains(bucket));
+        let rows = writes.rows.drain();
+        writes.rows = rows
+            .filter(|(bucket, ..)| !writes.dropped.contains(bucket))
+            .collect();
         let committed = self.index.history_value_bytes();
         let counted = committed.keys().chain(writes.value_delta.keys()).copied();
         let dropped: BTreeSet<_> = counted
@@ -248,7 +276,6 @@ impl Batch<'_> {
             planted!("history-bytes-kept" => continue);
             *self.live_delta.entry(segment).or_default() -= before + added;
         }
-        writes
     }
 }
 

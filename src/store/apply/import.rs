@@ -180,9 +180,7 @@ impl Batch<'_> {
             if lease::get(&mut self.system, ended.id)?.is_some() {
                 lease::set(&mut self.system, ended.id, None);
                 state.leases -= 1;
-                for key in self.system.view()?.lease_keys(ended.id)? {
-                    self.set_entry(&key, |_| None)?;
-                }
+                self.delete_lease_keys(ended.id)?;
             }
         }
         Ok(())

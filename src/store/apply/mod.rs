@@ -5,6 +5,7 @@
 
 pub(crate) mod barrier;
 mod batch;
+mod bulk_delete;
 mod change;
 mod history;
 mod import;
@@ -15,7 +16,6 @@ pub(crate) mod thread;
 mod txn;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use nezha_api::log::request::Request;
@@ -24,7 +24,7 @@ use nezha_vlog::{Command, Entry, Payload, RecordRef};
 use parking_lot::MutexGuard;
 
 use super::command::{self, DecodedCommand};
-use super::index::{Index, IndexError, MemoryOnly, feature_level};
+use super::index::{Index, IndexError, MemoryOnly, PackedList, feature_level};
 use super::system::auth::{self, Auth, Caller};
 use super::system::{Alarms, Backups, ImportState, alarm, backup, lease};
 use super::txn::{CommandError, CommandResult, RangeRead, Refusal, TxnResult};
@@ -50,7 +50,7 @@ pub struct ApplyContext<'a> {
     pub responds: &'a dyn Fn(u64) -> bool,
     /// Receives all changes of each entry that has changed keys, in the order of the log, as soon as readers
     /// can see them. It must not block. Without it, apply builds a list of changes only for the history.
-    pub on_changes: Option<&'a dyn Fn(Vec<Change>)>,
+    pub on_changes: Option<&'a dyn Fn(PackedList<Change>)>,
 }
 
 impl Default for ApplyContext<'_> {
@@ -79,9 +79,7 @@ impl Store {
         context: &ApplyContext<'_>,
     ) -> Result<Vec<ApplyResult>, IndexError> {
         let _thread = self.apply_thread.enter();
-        self.waiting_applies.fetch_add(1, Ordering::Relaxed);
         let _commits = self.commits();
-        self.waiting_applies.fetch_sub(1, Ordering::Relaxed);
         let super_version = self.super_version();
         let requests = decode(&entries)?;
         let mut results = Vec::with_capacity(entries.len());
@@ -309,6 +307,7 @@ fn apply_batch(
             change_lists.extend(batch.changes.clone().filter(|changes| !changes.is_empty()));
         }
         batch.record_changes();
+        batch.assert_history_bounds();
     }
     results.iter_mut().flatten().try_for_each(pin)?;
     let writes = batch.into_write_set();
@@ -362,9 +361,8 @@ fn apply_entry(
             lease::grant(&mut batch.system, grant, entry.log_id.index, user_id)?
         }
         Request::LeaseRevoke(revoke) => {
-            for key in lease::revoke(&mut batch.system, revoke)? {
-                batch.change_key(&key, None)?;
-            }
+            lease::revoke(&mut batch.system, revoke)?;
+            batch.delete_lease_keys(revoke.id)?;
         }
         Request::LeaseCheckpoint(checkpoint) => lease::checkpoint(&mut batch.system, checkpoint)?,
         Request::Alarm(alarm) => alarm::apply(&mut batch.system, alarm)?,

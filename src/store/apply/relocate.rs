@@ -1,7 +1,6 @@
 //! Relocates keys whose values gc has copied. Clients see no change: revisions and values stay the same.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use nezha_vlog::{SegmentId, ValueRef};
@@ -48,14 +47,17 @@ impl Store {
         let mut overtaken = 0;
         for batch in relocations.chunks(self.options.relocate_keys) {
             self.executor().yield_now();
-            // The mutex is not fair: without yielding, the job would starve apply.
-            while self.waiting_applies.load(Ordering::Relaxed) > 0 {
-                std::thread::yield_now();
-            }
             let commits = self.commits();
             let super_version = self.super_version();
             if super_version.number != store_number {
                 return Ok(None);
+            }
+            for Relocation { from, to, .. } in batch {
+                // The store adds a value segment only after its sync.
+                assert!(
+                    super_version.values().get(to.segment).is_some() && to.value_len == from.value_len,
+                    "I6: cannot relocate {from:?} to {to:?}, which is not a durable copy of the same length"
+                );
             }
             let relocate = if batch[0].replaced_at.is_some() {
                 relocate_history
@@ -63,6 +65,8 @@ impl Store {
                 relocate_batch
             };
             overtaken += relocate(&commits, super_version.index.as_ref(), batch)?;
+            // Passes the lock to a waiting apply. Otherwise the next batch would take it first.
+            MutexGuard::unlock_fair(commits);
         }
         Ok(Some(overtaken))
     }
@@ -106,7 +110,7 @@ fn relocate_batch(
     let overtaken = (relocations.len() - entries.len()) as u64;
     if !entries.is_empty() {
         index.commit(WriteSet {
-            entries,
+            entries: entries.into(),
             live_delta,
             state,
             ..WriteSet::default()

@@ -3,6 +3,7 @@
 //! Method: requests on a real store, with both index engines. Real clients compare all calls with etcd
 //! (`tests/e2e/etcd/`).
 
+mod bulk_delete;
 mod changes;
 mod limits;
 mod nonblocking;
@@ -114,7 +115,7 @@ impl Machine {
     /// Applies all appended entries in one call, and returns their results.
     fn apply(&mut self) -> Vec<ApplyResult> {
         let context = ApplyContext {
-            on_changes: Some(&|list| self.changes.borrow_mut().push(list)),
+            on_changes: Some(&|list| self.changes.borrow_mut().push(list.iter().collect())),
             ..ApplyContext::default()
         };
         self.node.apply_batch(&context)

@@ -10,6 +10,7 @@ use nezha_api::{DELETED_KEY_BYTES_MAX, DELETED_KEYS_MAX};
 use nezha_vlog::RecordRef;
 
 use super::batch::Batch;
+use super::bulk_delete::continue_if_ok;
 use super::change::AttachedKeys;
 use crate::index::{IndexEntryMeta, IndexError, ScanItem, ScanRange};
 use crate::system::alarm;
@@ -108,7 +109,7 @@ impl TxnApplier<'_, '_> {
                         totals.range_reads += u64::from(!range.range_end.is_empty());
                         check_revision(range.revision, &self.batch.state)?;
                     }
-                    Step::DeleteRange(delete) if !checks_puts => self.load_deleted(delete, &mut totals)?,
+                    Step::DeleteRange(delete) if !checks_puts => self.count_deleted(delete, &mut totals)?,
                     _ => {}
                 }
                 totals.check().map_err(CommandError::from)
@@ -133,25 +134,17 @@ impl TxnApplier<'_, '_> {
         totals.attached.add(self.batch, put.lease, &record.key)
     }
 
-    /// Reads the keys that `delete` selects into the batch, until there are too many.
-    fn load_deleted(&mut self, delete: &DeleteRangeRequest, totals: &mut Totals) -> Result<(), IndexError> {
+    /// Adds the keys that `delete` selects to `totals`, until there are too many.
+    fn count_deleted(&mut self, delete: &DeleteRangeRequest, totals: &mut Totals) -> Result<(), IndexError> {
         if delete.range_end.is_empty() {
             let current = self.batch.meta(&delete.key)?;
             totals.add(&delete.key, current.filter(|_| delete.prev_kv));
             return Ok(());
         }
         let range = key_range(&delete.key, &delete.range_end);
-        let index = self.batch.index;
-        index.scan(&range, &mut |item| {
-            if let ScanItem::Row { key, entry } = item {
-                totals.add(&key, Some(entry.meta()).filter(|_| delete.prev_kv));
-                self.batch.add(&key, Some(entry.meta()), Some(entry));
-            }
-            if totals.check().is_ok() {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            }
+        self.batch.system.view()?.scan(&range, &mut |key, entry| {
+            totals.add(&key, delete.prev_kv.then(|| entry.meta()));
+            continue_if_ok(&totals.check())
         })
     }
 
@@ -198,20 +191,18 @@ impl TxnApplier<'_, '_> {
     }
 
     fn delete_range(&mut self, delete: &DeleteRangeRequest) -> Result<OperationResult, IndexError> {
-        let keys = if delete.range_end.is_empty() {
-            Vec::from_iter(self.batch.meta(&delete.key)?.map(|_| delete.key.clone()))
-        } else {
-            self.batch.live_keys(&key_range(&delete.key, &delete.range_end))
-        };
-        let mut previous = Vec::new();
-        for key in &keys {
-            previous.extend(self.previous(key, delete.prev_kv)?);
-            self.batch.change_key(key, None)?;
+        let keys_before = self.batch.state.keys;
+        let mut previous = (delete.prev_kv && self.responds).then(Vec::new);
+        if !delete.range_end.is_empty() {
+            let range = key_range(&delete.key, &delete.range_end);
+            self.batch.delete_range(&range, &mut previous)?;
+        } else if self.batch.meta(&delete.key)?.is_some() {
+            self.batch.delete_key(&delete.key, &mut previous)?;
         }
         Ok(OperationResult::DeleteRange {
             revision: self.batch.state.revision,
-            deleted: keys.len() as u64,
-            previous,
+            deleted: keys_before - self.batch.state.keys,
+            previous: previous.unwrap_or_default(),
         })
     }
 
@@ -236,8 +227,10 @@ impl TxnApplier<'_, '_> {
             let overlay = if is_earlier {
                 Overlay::new()
             } else {
-                let written = self.batch.written().filter(|(key, _)| bounds.contains(key));
-                written.map(|(key, entry)| (key.clone(), entry.clone())).collect()
+                self.batch
+                    .written()
+                    .filter(|(key, _)| bounds.contains(key))
+                    .collect()
             };
             let request = range.clone();
             RangeRead::Pending(Box::new(PendingRange { request, overlay }))

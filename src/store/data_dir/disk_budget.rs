@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use nezha_gc::policy::LocalDisk;
 use tokio::sync::watch;
 
 /// Kind of a write. It determines how much of the disk reserve the write may use.
@@ -84,6 +85,26 @@ impl Disk {
             _ => 0,
         }
     }
+}
+
+impl From<Disk> for LocalDisk {
+    fn from(disk: Disk) -> LocalDisk {
+        LocalDisk {
+            free_bytes: if disk.full { 0 } else { disk.free_bytes },
+            needed_bytes: disk.floor_bytes(WriteKind::Put) + disk.stopped_bytes,
+        }
+    }
+}
+
+/// Sizes of the disk of this node, in bytes; 0 before the first measurement.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct MeasuredDisk {
+    /// Size of the disk.
+    pub total_bytes: u64,
+    /// Free space above the reserve for gc.
+    pub available_bytes: u64,
+    /// The same after gc has freed all garbage. It limits the history.
+    pub usable_bytes: u64,
 }
 
 /// Counts the bytes of all writes since the start of the process, and admits writes up to a limit.

@@ -43,24 +43,21 @@ impl Store {
         pinned
     }
 
-    /// Returns the length of the [`Store::pinned_segments`], in bytes.
-    pub fn pinned_bytes(&self) -> u64 {
-        let (pinned, super_version) = (self.pinned_segments(), self.super_version());
-        pinned
-            .into_keys()
-            .filter_map(|id| super_version.segment_bytes(id))
-            .sum()
-    }
-
     /// Deletes all obsolete files that are not pinned: rewritten segments, replaced stores, and incomplete
     /// snapshots.
     ///
-    /// The next open deletes what an error or a crash leaves. Blocking: closes indexes and deletes files.
+    /// May run during a gc job: the job pins no segments that were obsolete at its start. The next open
+    /// deletes what an error or a crash leaves.
+    ///
+    /// Blocking: waits for a concurrent call, closes indexes and deletes files.
     pub fn delete_obsolete_files(&self) -> Result<DeletedFiles, StoreError> {
+        let _deletions = self.deletions.lock();
+        let mut obsolete_files = self.obsolete_files();
+        // Read under the lock. Otherwise a store that an install has just replaced could count as live.
         let live = self.super_version.load().number;
-        let (unpinned, pinned) = self.obsolete_files().take_unpinned(live);
+        let (unpinned, pinned) = obsolete_files.take_unpinned(live);
+        drop(obsolete_files);
         let mut stores = self.abandoned_stores.take();
-        let mut log_segments = Vec::new();
         let mut files = 0;
         for Replaced {
             super_version,
@@ -68,9 +65,7 @@ impl Store {
         } in unpinned
         {
             assert_unreferenced(super_version.index.as_ref(), &segments);
-            let (logs, values): (Vec<SegmentId>, Vec<SegmentId>) =
-                segments.into_iter().partition(|id| id.is_log());
-            log_segments.extend(logs);
+            let values = Vec::from_iter(segments.into_iter().filter(|id| !id.is_log()));
             super_version.remove_values(&values)?;
             files += values.len() as u64;
             if super_version.number != live {
@@ -82,7 +77,7 @@ impl Store {
         for number in stores {
             remove_store(&self.data, self.engine.as_ref(), number)?;
         }
-        files += self.remove_log_segments(log_segments)?;
+        files += self.remove_log_segments()?;
         Ok(DeletedFiles { pinned, files })
     }
 
@@ -118,19 +113,17 @@ impl Store {
         Ok(true)
     }
 
-    /// Deletes obsolete log segments up to the purge point, and returns their number. The others are kept for
-    /// the next call.
-    fn remove_log_segments(&self, obsolete: Vec<SegmentId>) -> Result<u64, StoreError> {
-        let mut unpurged = std::mem::take(&mut self.obsolete_files().unpurged);
-        unpurged.extend(obsolete);
-        unpurged.sort();
-        let before = unpurged.len();
-        assert_unreferenced(self.index().as_ref(), &unpurged);
-        let result = remove_purged(&self.log, &unpurged);
-        let existing: BTreeSet<SegmentId> = self.log.segments().iter().map(|segment| segment.id).collect();
-        unpurged.retain(|id| existing.contains(id));
-        let removed = (before - unpurged.len()) as u64;
-        self.obsolete_files().unpurged.extend(unpurged);
+    /// Deletes unpinned log segments up to the purge point, and returns their number. Only the other log
+    /// segments remain in [`ObsoleteFiles::unpinned`], for the next call.
+    fn remove_log_segments(&self) -> Result<u64, StoreError> {
+        let mut segments = self.obsolete_files().unpinned.clone();
+        segments.retain(|id| id.is_log());
+        let before = segments.len();
+        assert_unreferenced(self.index().as_ref(), &segments);
+        let result = remove_purged(&self.log, &segments);
+        segments.retain(|id| self.log.segment(*id).is_some());
+        let removed = (before - segments.len()) as u64;
+        self.obsolete_files().unpinned = segments;
         result
             .map(|()| removed)
             .map_err(|e| StoreError::log(&self.data.log_dir(), e))
@@ -190,6 +183,9 @@ fn remove_purged(log: &Log, ids: &[SegmentId]) -> Result<(), nezha_vlog::Error> 
 
 fn assert_unreferenced(index: &dyn Index, segments: &[SegmentId]) {
     planted!("unlink-before-flush" => return);
+    if segments.is_empty() {
+        return;
+    }
     let (current, flushed) = (index.live_bytes(), index.flushed_live_bytes());
     for id in segments {
         assert!(
@@ -206,8 +202,9 @@ fn assert_unreferenced(index: &dyn Index, segments: &[SegmentId]) {
 pub(crate) struct ObsoleteFiles {
     /// Oldest first.
     replaced: Vec<Replaced>,
-    /// Unpinned log segments that Raft has not purged yet.
-    unpurged: Vec<SegmentId>,
+    /// Segments that are being deleted, and log segments that Raft has not purged yet. They stay listed, so
+    /// that gc plans no job for them, and a scrub does not report them as missing.
+    unpinned: Vec<SegmentId>,
 }
 
 /// A replaced SuperVersion.
@@ -246,14 +243,23 @@ impl ObsoleteFiles {
             .iter()
             .position(|replaced| is_pinned(&replaced.super_version));
         let unpinned = first_pinned.unwrap_or(self.replaced.len());
-        let unpinned = self.replaced.drain(..unpinned).collect();
+        let unpinned = Vec::from_iter(self.replaced.drain(..unpinned));
+        self.unpinned
+            .extend(unpinned.iter().flat_map(|replaced| &replaced.segments));
         (unpinned, self.replaced.len())
     }
 
     /// Returns all obsolete segments that are not deleted yet.
     pub(crate) fn segments(&self) -> BTreeSet<SegmentId> {
         let pinned = self.replaced.iter().flat_map(|replaced| &replaced.segments);
-        pinned.chain(&self.unpurged).copied().collect()
+        pinned.chain(&self.unpinned).copied().collect()
+    }
+
+    /// Returns the size of the value segments in the stores before store `live`, in bytes.
+    pub(crate) fn replaced_store_bytes(&self, live: u64) -> u64 {
+        let super_versions = self.replaced.iter().map(|replaced| &replaced.super_version);
+        let stores = BTreeMap::from_iter(super_versions.map(|old| (old.number, &old.values)));
+        stores.range(..live).map(|(_, values)| values.bytes()).sum()
     }
 
     /// Whether a SuperVersion of store `number` is still pinned.

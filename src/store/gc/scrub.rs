@@ -1,5 +1,7 @@
 //! Verifies the checksums of all files of an open store, with the same functions as `kvd check`.
 
+use std::sync::Arc;
+
 use nezha_vlog::inspect::{Item, walk_segment};
 use nezha_vlog::{SegmentId, record_len};
 
@@ -11,8 +13,8 @@ use crate::{Store, StoreError, SuperVersion};
 /// Verifies the files that exist at the call, and returns the number of corrupt ones. Marks segments and
 /// files of the index, and writes corrupt or missing small files again.
 ///
-/// Calls `on_read` with the bytes of each record or row; it may sleep. Pins a SuperVersion only for one
-/// segment, so that gc continues to free space.
+/// Calls `on_read` with the bytes of each record or row; it may sleep. Pins no segments, so that gc
+/// continues to free space.
 /// Errors: the first one that is not a corruption, after all other files are verified. Blocking.
 pub fn scrub(store: &Store, peers: &Peers, on_read: &mut dyn FnMut(u64)) -> Result<u64, StoreError> {
     let mut results = vec![repair_small_files(store, peers)];
@@ -21,7 +23,13 @@ pub fn scrub(store: &Store, peers: &Peers, on_read: &mut dyn FnMut(u64)) -> Resu
         let super_version = store.super_version();
         (super_version.index.clone(), super_version.marks.clone())
     };
-    let verified = index.verify(on_read).map_err(StoreError::from);
+    let mut on_row = |bytes| {
+        // An open index of a replaced store keeps all obsolete files, so the rest is read without pauses.
+        if Arc::ptr_eq(&index, &store.index()) {
+            on_read(bytes);
+        }
+    };
+    let verified = index.verify(&mut on_row).map_err(StoreError::from);
     results.push(count_corrupt(
         verified.inspect_err(|error| marks.record(None, error)),
     ));
@@ -31,7 +39,8 @@ pub fn scrub(store: &Store, peers: &Peers, on_read: &mut dyn FnMut(u64)) -> Resu
     let values = store.super_version().values().segments();
     ids.extend(values.into_iter().map(|segment| segment.summary().id));
     for id in ids {
-        let super_version = store.super_version();
+        // A copy pins no segments. Gc may delete this one, which is then no longer in use.
+        let super_version = SuperVersion::clone(&store.super_version());
         if let Err(error) = verify_segment(store, &super_version, id, on_read)
             && is_in_use(store, &super_version, id)
         {

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use nezha_gc::plan::{KeyRange, LEVEL_HISTORY, LEVEL_LOG, Limits, SegmentStat, Usage};
+use nezha_gc::plan::{KeyRange, LEVEL_HISTORY, LEVEL_LOG, SegmentStat, Usage};
 use nezha_vlog::SegmentId;
 
 use crate::Store;
@@ -20,18 +20,10 @@ pub struct StoreStats {
     pub usage: Usage,
     /// The part of the live bytes that belongs to the history.
     pub history_value_bytes: u64,
-    /// Limit of the history in bytes; 0 while it is off.
-    pub history_bytes_max: u64,
-}
-
-impl StoreStats {
-    /// Returns `limits` with the space that is reserved for the history.
-    pub fn reserve_history(&self, limits: &Limits) -> Limits {
-        Limits {
-            history_headroom_bytes: self.history_bytes_max.saturating_sub(self.history_value_bytes),
-            ..limits.clone()
-        }
-    }
+    /// Garbage in the active log segment.
+    pub active_garbage_bytes: u64,
+    /// Size of the segments that gc or a snapshot has replaced, and that are not deleted yet.
+    pub obsolete_bytes: u64,
 }
 
 impl Store {
@@ -108,18 +100,23 @@ impl Store {
                 live_bytes: live_of(&summary.id),
                 overhead_bytes: summary.file_bytes - summary.record_bytes,
                 mean_record_bytes: 0,
-                scanned_bytes: 0,
+                scanned_bytes: scanned.get(&summary.id).copied().unwrap_or(0),
                 history_value_bytes: history_of(&summary.id),
                 keys: (summary.level != LEVEL_HISTORY).then_some(keys),
                 eligible: readable && is_eligible(&summary.id),
             });
         }
         let live_bytes = live.values().sum();
+        let replaced = stats.iter().filter(|stat| obsolete.contains(&stat.id));
+        let obsolete_bytes = replaced.map(|stat| stat.bytes).sum::<u64>()
+            + self.obsolete_files().replaced_store_bytes(super_version.number);
+        let active = segments.iter().find(|segment| !segment.sealed);
         Ok(StoreStats {
             store: super_version.number,
             segments: stats,
             history_value_bytes: history.values().sum(),
-            history_bytes_max: super_version.index.state().history.bytes_max,
+            active_garbage_bytes: active.map_or(0, |active| active.bytes.saturating_sub(live_of(&active.id))),
+            obsolete_bytes,
             usage: Usage {
                 file_bytes,
                 live_bytes,

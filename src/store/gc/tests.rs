@@ -294,6 +294,50 @@ fn pinned_files_are_deleted_after_the_reader_ends() {
     assert_eq!(verified_rows(&node), node.expected());
 }
 
+#[test]
+fn a_running_job_does_not_pin_the_inputs_of_earlier_jobs() {
+    let (_fs, _engine, node) = filled(4);
+    let earlier = inputs(&node);
+    run_gc(&node, 1);
+    let mut deleted = 0;
+    let mut on_step = |_| {
+        deleted += node.store.delete_obsolete_files().unwrap().files;
+        ControlFlow::Continue(())
+    };
+    rewrite(&node.store, &job(&inputs(&node) - &earlier, 2), 1, &mut on_step).unwrap();
+    assert_eq!(deleted, earlier.len() as u64);
+    assert_no_obsolete_files(&node);
+    assert_eq!(verified_rows(&node), node.expected());
+}
+
+/// Regression: segments counted as ordinary ones during their deletion. An error stops it halfway.
+#[test]
+fn unpinned_segments_stay_obsolete_until_they_are_deleted() {
+    let (fs, _engine, node) = filled(4);
+    run_gc(&node, 1);
+    let obsolete = inputs(&node);
+    run_gc(&node, 2);
+    fs.halt_after(0);
+    node.store.delete_obsolete_files().unwrap_err();
+    assert_eq!(node.store.obsolete_files().segments(), obsolete);
+}
+
+#[test]
+fn a_scrub_pins_no_segments() {
+    let (_fs, _engine, node) = filled(4);
+    let mut reads = 0;
+    let mut on_read = |_| {
+        reads += 1;
+        if reads % 10 == 0 {
+            run_gc(&node, 1);
+            assert_no_obsolete_files(&node);
+        }
+    };
+    let corrupt = gc::scrub(&node.store, &node.store.data().peers().unwrap(), &mut on_read);
+    assert_eq!(corrupt.unwrap(), 0);
+    assert!(reads >= 10);
+}
+
 /// Clients overwrite keys between the copy and the relocation.
 #[test]
 fn concurrent_writes_win_over_relocation() {

@@ -22,7 +22,7 @@ mod writer;
 
 use bytes::Bytes;
 
-use super::index::IndexEntry;
+use super::index::{IndexEntry, Pack, encode_varint, pack_entry, unpack_entry, unpack_number};
 
 pub use reader::{HistoryReader, KeyVersion};
 pub use writer::HistoryWriter;
@@ -69,5 +69,29 @@ impl PastChange {
 
     pub(crate) fn sort_key(&self) -> (u64, &[u8]) {
         (self.revision, &self.key)
+    }
+}
+
+impl Pack for PastChange {
+    fn sort_key(&self) -> (u64, &[u8]) {
+        PastChange::sort_key(self)
+    }
+
+    fn pack(&self, out: &mut Vec<u8>) {
+        encode_varint(self.position.into(), out);
+        encode_varint(self.time_ms, out);
+        encode_varint(self.is_delete.into(), out);
+        pack_entry(self.old.as_ref(), out);
+    }
+
+    fn unpack(revision: u64, key: Bytes, input: &mut &[u8]) -> Self {
+        PastChange {
+            revision,
+            key,
+            position: unpack_number(input) as u32,
+            time_ms: unpack_number(input),
+            is_delete: unpack_number(input) == 1,
+            old: unpack_entry(input),
+        }
     }
 }

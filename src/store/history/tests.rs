@@ -568,7 +568,7 @@ fn rows_have_the_documented_bytes() {
         shortcut,
         (4, Bytes::from_static(b"\0\0\0\0\0\0\0\0\x05a\0"), block.clone()),
     ];
-    assert_eq!(writer.take(&mut BTreeMap::new()).rows, rows);
+    assert_eq!(writer.take(&mut BTreeMap::new()).rows, rows.to_vec().into());
     assert_eq!(format::decode_block(&block), Some(vec![change]));
     assert!((0..block.len()).all(|len| format::decode_block(&block.slice(..len)).is_none()));
 }

@@ -30,6 +30,7 @@ use nezha_vlog::{LogId, SegmentId, ValueRef};
 use prost::Message;
 use prost::encoding::decode_varint;
 
+use super::packed_list::{Pack, unpack_bytes};
 use super::{AppliedState, BucketSegment, HistoryState, IndexEntry, ValueLocation};
 
 pub(super) const VERSION: u32 = 6;
@@ -350,6 +351,39 @@ fn expect_tag(what: &'static str, got: u8, expected: u8) -> Result<(), DecodeErr
         Ok(())
     } else {
         Err(DecodeError::Tag { what, got })
+    }
+}
+
+/// Appends an optional index entry.
+pub(crate) fn pack_entry(entry: Option<&IndexEntry>, out: &mut Vec<u8>) {
+    let start = out.len();
+    if let Some(entry) = entry {
+        put_entry(entry, out);
+    }
+    let len = out.len() - start;
+    encode_varint(len as u64, out);
+    // Moves the length before the index entry.
+    out[start..].rotate_left(len);
+}
+
+/// Consumes an index entry that [`pack_entry`] has appended.
+pub(crate) fn unpack_entry(input: &mut &[u8]) -> Option<IndexEntry> {
+    let bytes = unpack_bytes(input);
+    (!bytes.is_empty()).then(|| decode_entry(bytes).expect("this process has packed the index entry"))
+}
+
+/// A key and its new index entry.
+impl Pack for (Bytes, Option<IndexEntry>) {
+    fn sort_key(&self) -> (u64, &[u8]) {
+        (0, &self.0)
+    }
+
+    fn pack(&self, out: &mut Vec<u8>) {
+        pack_entry(self.1.as_ref(), out);
+    }
+
+    fn unpack(_: u64, key: Bytes, input: &mut &[u8]) -> Self {
+        (key, unpack_entry(input))
     }
 }
 

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use nezha_vlog::SegmentId;
 
 use super::history_clock::ClockStep;
+use super::packed_list::PackedList;
 
 /// Replicated state of the history. The index and snapshots contain it as a protobuf message.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -80,7 +81,7 @@ pub type BucketSegment = (u64, SegmentId);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HistoryWrites {
     /// Bucket, key and value of each row to write.
-    pub rows: Vec<(u64, Bytes, Bytes)>,
+    pub rows: PackedList<(u64, Bytes, Bytes)>,
     /// Buckets to delete with all their rows.
     pub dropped: Range<u64>,
     /// Change of the bytes of the value records that each bucket refers to.

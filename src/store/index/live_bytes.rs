@@ -32,7 +32,7 @@ impl<K: Copy + Ord + Debug> LiveBytes<K> {
         let after = |(&segment, &change): (&K, &i64)| {
             let old = self.0.get(&segment).copied().unwrap_or(0);
             let Some(new) = old.checked_add_signed(change) else {
-                panic!("negative live bytes in {segment:?}: {old} + {change}")
+                panic!("I15: negative live bytes in {segment:?}: {old} + {change}")
             };
             (segment, new)
         };

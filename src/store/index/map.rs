@@ -45,13 +45,13 @@ struct Image {
 impl Image {
     fn apply(&mut self, set: WriteSet) {
         self.live.set(self.live.after(&set.live_delta));
-        for (key, entry) in set.entries {
+        for (key, entry) in set.entries.iter() {
             match entry {
                 Some(entry) => self.entries.insert(key, entry),
                 None => self.entries.remove(&key),
             };
         }
-        for (key, value) in set.system {
+        for (key, value) in set.system.iter() {
             match value {
                 Some(value) => Arc::make_mut(&mut self.system).insert(key, value),
                 None => Arc::make_mut(&mut self.system).remove(&key),
@@ -59,7 +59,7 @@ impl Image {
         }
         self.history_value_bytes
             .set(self.history_value_bytes.after(&set.history.value_delta));
-        for (bucket, key, value) in set.history.rows {
+        for (bucket, key, value) in set.history.rows.iter() {
             Arc::make_mut(&mut self.history).insert((bucket, key), value);
         }
         if !set.history.dropped.is_empty() {

@@ -15,6 +15,7 @@ mod history_state;
 mod live_bytes;
 mod map;
 mod nonblocking;
+mod packed_list;
 mod rocks;
 #[cfg(test)]
 mod tests;
@@ -34,9 +35,12 @@ use super::index::feature_level::UnsupportedLevel;
 pub use engine::{Engine, MapEngine, RocksEngine};
 pub(super) use format::encode_varint;
 pub use format::{decode_entry, put_entry};
+pub(crate) use format::{pack_entry, unpack_entry};
 pub use history_state::{Bucket, BucketSegment, HistoryState, HistoryWrites};
 pub use map::MapIndex;
 pub(crate) use nonblocking::MemoryOnly;
+pub(crate) use packed_list::unpack_number;
+pub use packed_list::{Pack, PackedList};
 pub use rocks::{RocksIndex, RocksOptions, block_cache};
 
 /// Maximum key size in bytes.
@@ -218,9 +222,9 @@ impl AppliedState {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WriteSet {
     /// Keys and their new entries; `None` deletes the key. Each key occurs at most once.
-    pub entries: Vec<(Bytes, Option<IndexEntry>)>,
+    pub entries: PackedList<(Bytes, Option<IndexEntry>)>,
     /// Keys of the system table and their new values; `None` deletes the row. Each key occurs at most once.
-    pub system: Vec<(Bytes, Option<Bytes>)>,
+    pub system: PackedList<(Bytes, Option<Bytes>)>,
     /// Changes of the history.
     pub history: HistoryWrites,
     /// Change of the live bytes per segment, which include the values of the history. Inline values do not
@@ -502,6 +506,12 @@ pub trait Index: Send + Sync {
     /// Rewrites the files of the index if this may free a fifth of them, and if they have at most
     /// `bytes_max`. Reads and commits continue.
     fn compact(&self, _bytes_max: u64) -> Result<(), IndexError> {
+        Ok(())
+    }
+
+    /// Removes deleted rows if they slow scans or take much space, and if the disk has space for the work.
+    /// Otherwise it returns at once. Reads and commits continue. The node calls it periodically.
+    fn compact_deleted(&self) -> Result<(), IndexError> {
         Ok(())
     }
 

@@ -2,5 +2,6 @@
 
 pub mod children;
 pub mod cursor;
+pub mod pins;
 pub mod super_version;
 pub mod value_reader;

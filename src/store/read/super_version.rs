@@ -39,7 +39,7 @@ pub struct SuperVersion {
     /// Reads mark corrupt files here.
     pub(crate) marks: Arc<Marks>,
     pub(crate) remote_records: RemoteRecords,
-    /// Bytes that scans have read from each log segment. Gc sorts only segments that scans read.
+    /// Bytes that scans have read from each segment. Gc sorts only segments that scans read.
     pub(crate) scanned_bytes: Arc<Mutex<BTreeMap<SegmentId, u64>>>,
 }
 

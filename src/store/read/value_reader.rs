@@ -289,14 +289,15 @@ impl ReadBatch {
         }
     }
 
-    /// Adds the records in log segments to the scanned bytes of these segments.
+    /// Adds the records to the scanned bytes of their segments.
     fn count_scanned(&self, super_version: &SuperVersion) {
         for reads in self.reads.chunk_by(|a, b| a.segment == b.segment) {
-            let segment = reads[0].segment;
-            if segment.is_log() {
-                let bytes: u64 = reads.iter().map(|read| read.useful).sum();
-                *super_version.scanned_bytes.lock().entry(segment).or_default() += bytes;
-            }
+            let bytes: u64 = reads.iter().map(|read| read.useful).sum();
+            *super_version
+                .scanned_bytes
+                .lock()
+                .entry(reads[0].segment)
+                .or_default() += bytes;
         }
     }
 

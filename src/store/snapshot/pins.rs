@@ -9,8 +9,6 @@ use parking_lot::{Mutex, MutexGuard};
 /// How long a pin outlives its transfer: the receiver still has to fetch the entries that were written during
 /// the transfer, and may lag further than the log is kept for other members.
 const LINGER: Duration = Duration::from_secs(60);
-/// Time without progress after which a receiver loses its pin, if writes need the space.
-const IDLE: Duration = Duration::from_secs(5);
 
 /// Pins of current and recent snapshot transfers. Clones share them.
 #[derive(Clone, Default)]
@@ -32,29 +30,38 @@ struct Pin {
     super_version: Weak<SuperVersion>,
     /// Expiry time; set when the transfer ends.
     expires_at: Option<Instant>,
-    /// When the receiver last made progress: in the transfer, and later with the log entries.
-    active_at: Instant,
+    /// The receiver has responded, so it may need the log after the transfer.
+    lingers: bool,
+    /// When the receiver has started to install the snapshot.
+    installs_since: Option<Instant>,
 }
 
-/// Pins the log after a log index until it is dropped. With a receiver, the pin lasts [`LINGER`] longer.
+/// Pins the log after a log index until it is dropped.
 pub struct SnapshotPin {
     pins: SnapshotPins,
     id: u64,
 }
 
 impl SnapshotPin {
-    /// Records progress of the member that receives the snapshot, and then needs the entries after it.
-    pub fn record_progress(&self, receiver: u64) {
-        let mut pins = self.pins.lock();
-        if let Some(pin) = pins.pins.iter_mut().find(|pin| pin.id == self.id) {
-            pin.receiver = Some(receiver);
-            pin.active_at = Instant::now();
-        }
+    /// Sets the member that receives the snapshot, and then needs the entries after it.
+    pub fn set_receiver(&self, receiver: u64) {
+        self.update(|pin| pin.receiver = Some(receiver));
     }
 
-    /// Whether [`SnapshotPins::release_idle`] has removed this pin. The transfer must then end.
-    pub fn is_released(&self) -> bool {
-        self.pins.lock().pins.iter().all(|pin| pin.id != self.id)
+    /// Records that the receiver has responded. The pin then outlives the transfer by a minute.
+    pub fn record_response(&self) {
+        self.update(|pin| pin.lingers = true);
+    }
+
+    /// Records that the receiver has all chunks, and installs them.
+    pub fn record_install(&self) {
+        self.update(|pin| _ = pin.installs_since.get_or_insert_with(Instant::now));
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Pin)) {
+        if let Some(pin) = self.pins.lock().pins.iter_mut().find(|pin| pin.id == self.id) {
+            change(pin);
+        }
     }
 }
 
@@ -74,7 +81,8 @@ impl SnapshotPins {
             receiver: None,
             super_version,
             expires_at: None,
-            active_at: Instant::now(),
+            lingers: false,
+            installs_since: None,
         });
         SnapshotPin {
             pins: self.clone(),
@@ -82,36 +90,38 @@ impl SnapshotPins {
         }
     }
 
-    /// Returns the log indices after which the log is pinned.
+    /// Returns the receiver of each pin, and the log index after which it pins the log.
     ///
     /// `matched` returns up to which log index a member has the log. After a transfer, the pin advances with
     /// its receiver.
-    pub fn log_indices(&self, matched: impl Fn(u64) -> Option<u64>) -> Vec<u64> {
+    pub fn log_indices(&self, matched: impl Fn(u64) -> Option<u64>) -> Vec<(Option<u64>, u64)> {
         self.log_indices_at(Instant::now(), matched)
     }
 
-    fn log_indices_at(&self, now: Instant, matched: impl Fn(u64) -> Option<u64>) -> Vec<u64> {
+    fn log_indices_at(&self, now: Instant, matched: impl Fn(u64) -> Option<u64>) -> Vec<(Option<u64>, u64)> {
         let mut pins = self.lock();
         pins.pins
             .retain(|pin| pin.expires_at.is_none_or(|expires_at| now < expires_at));
         let needed_after = |pin: &mut Pin| {
             let receiver = pin.receiver.filter(|_| pin.expires_at.is_some());
-            if let Some(matched) = receiver
-                .and_then(&matched)
-                .filter(|matched| *matched > pin.log_index)
-            {
-                (pin.log_index, pin.active_at) = (matched, now);
+            if let Some(matched) = receiver.and_then(&matched) {
+                pin.log_index = pin.log_index.max(matched);
             }
-            pin.log_index
+            (pin.receiver, pin.log_index)
         };
         pins.pins.iter_mut().map(needed_after).collect()
     }
 
-    /// Removes the pins of receivers that have made no progress for some seconds before `now`. A member that
-    /// is down or hangs would otherwise stall all writes.
-    pub fn release_idle(&self, now: Instant) {
-        let is_idle = |pin: &Pin| pin.receiver.is_some() && now >= pin.active_at + IDLE;
-        self.lock().pins.retain(|pin| !is_idle(pin));
+    /// Whether `receiver` has been installing a snapshot for a minute at `now`. No timeout ends this step.
+    pub fn is_stalled(&self, receiver: u64, now: Instant) -> bool {
+        let pins = self.lock();
+        let running = pins
+            .pins
+            .iter()
+            .filter(|pin| pin.receiver == Some(receiver) && pin.expires_at.is_none());
+        running
+            .filter_map(|pin| pin.installs_since)
+            .any(|since| now >= since + LINGER)
     }
 
     /// Whether a transfer is reading `super_version`.
@@ -129,12 +139,11 @@ impl SnapshotPins {
 
 impl Drop for SnapshotPin {
     fn drop(&mut self) {
-        let mut pins = self.pins.lock();
-        pins.pins
-            .retain(|pin| pin.id != self.id || pin.receiver.is_some());
-        if let Some(pin) = pins.pins.iter_mut().find(|pin| pin.id == self.id) {
-            pin.expires_at = Some(Instant::now() + LINGER);
-        }
+        self.pins
+            .lock()
+            .pins
+            .retain(|pin| pin.id != self.id || pin.lingers);
+        self.update(|pin| pin.expires_at = Some(Instant::now() + LINGER));
     }
 }
 
@@ -146,41 +155,27 @@ mod tests {
     fn pin_lingers_after_the_transfer() {
         let pins = SnapshotPins::default();
         let log_indices = |matched: Option<u64>| pins.log_indices(|member| matched.filter(|_| member == 2));
-        assert_eq!(log_indices(None), Vec::<u64>::new());
+        // A receiver that never responds.
+        pins.pin_log(3, Weak::new()).set_receiver(3);
+        assert_eq!(log_indices(None), []);
         let (low, high) = (pins.pin_log(5, Weak::new()), pins.pin_log(9, Weak::new()));
-        // A snapshot without a receiver: Raft reads one at each start.
-        drop(pins.pin_log(3, Weak::new()));
-        assert_eq!(log_indices(None), [5, 9]);
-        low.record_progress(2);
-        assert_eq!(log_indices(Some(7)), [5, 9], "the transfer still runs");
+        low.set_receiver(2);
+        low.record_response();
+        let low_at = |index| [(Some(2), index), (None, 9)];
+        assert_eq!(log_indices(Some(7)), low_at(5), "the transfer still runs");
+        low.record_install();
+        assert!(!pins.is_stalled(2, Instant::now()) && pins.is_stalled(2, Instant::now() + LINGER));
         drop(low);
-        assert_eq!(log_indices(None), [5, 9]);
-        assert_eq!(log_indices(Some(4)), [5, 9]);
-        assert_eq!(log_indices(Some(7)), [7, 9], "the pin advances with its receiver");
-        let later = Instant::now() + LINGER;
-        assert_eq!(pins.log_indices_at(later, |_| None), [9]);
-        drop(high);
-        assert_eq!(pins.log_indices_at(later, |_| None), Vec::<u64>::new());
-    }
-
-    #[test]
-    fn only_idle_receivers_lose_their_pins() {
-        let (pins, start) = (SnapshotPins::default(), Instant::now());
-        let [running, dead, catching_up, _backup] =
-            [1, 2, 3, 4].map(|index| pins.pin_log(index, Weak::new()));
-        for (pin, receiver) in [(&running, 1), (&dead, 2), (&catching_up, 3)] {
-            pin.record_progress(receiver);
-        }
-        drop((dead, catching_up));
-        pins.release_idle(start + IDLE / 2);
-        assert!(!running.is_released());
-        let later = Instant::now() + IDLE;
+        assert_eq!(log_indices(None), low_at(5));
+        assert_eq!(log_indices(Some(4)), low_at(5));
         assert_eq!(
-            pins.log_indices_at(later, |id| (id == 3).then_some(9)),
-            [1, 2, 9, 4]
+            log_indices(Some(7)),
+            low_at(7),
+            "the pin advances with its receiver"
         );
-        pins.release_idle(later);
-        assert!(running.is_released());
-        assert_eq!(pins.log_indices_at(later, |_| None), [9, 4]);
+        let later = Instant::now() + LINGER;
+        assert_eq!(pins.log_indices_at(later, |_| None), [(None, 9)]);
+        drop(high);
+        assert_eq!(pins.log_indices_at(later, |_| None), []);
     }
 }

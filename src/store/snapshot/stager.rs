@@ -302,8 +302,8 @@ impl SnapshotStager {
         let history = self.history.take(&mut self.live_delta);
         let live_delta = std::mem::take(&mut self.live_delta);
         Ok(self.index.commit(WriteSet {
-            entries,
-            system: std::mem::take(&mut self.system),
+            entries: entries.into(),
+            system: std::mem::take(&mut self.system).into(),
             history,
             live_delta,
             state: self.state.clone(),

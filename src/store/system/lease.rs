@@ -114,6 +114,16 @@ pub(crate) fn ids(view: &dyn IndexView, start: i64, limit: usize) -> Result<Vec<
     Ok(ids)
 }
 
+/// Visits the keys of a lease in ascending order, until `visit` breaks. Blocking.
+pub(crate) fn scan_keys(
+    view: &dyn IndexView,
+    id: i64,
+    mut visit: impl FnMut(Bytes) -> ControlFlow<()>,
+) -> Result<(), IndexError> {
+    let visit = |key: &[u8], _: LeaseKey| Some(visit(Bytes::copy_from_slice(key)));
+    row::scan(view, &id.to_be_bytes(), visit)
+}
+
 /// Whether the lease `id` exists, and its revocation would delete `key`. Blocking.
 pub(crate) fn is_attached(index: &dyn Index, id: i64, key: &[u8]) -> Result<bool, IndexError> {
     let row = row::get::<LeaseKey>(&[&id.to_be_bytes(), key].concat(), |key| index.system_row(key))?;
@@ -160,15 +170,15 @@ pub(crate) fn grant(
     Ok(())
 }
 
-/// Deletes a lease, and returns its keys, which the caller must delete. Needs its own batch.
-pub(crate) fn revoke(rows: &mut SystemBatch<'_>, revoke: &LeaseRevoke) -> Result<Vec<Bytes>, CommandError> {
+/// Deletes a lease. The caller must delete its keys.
+pub(crate) fn revoke(rows: &mut SystemBatch<'_>, revoke: &LeaseRevoke) -> Result<(), CommandError> {
     alarm::check(rows, false)?;
     let lease = get(rows, revoke.id)?;
     if lease.is_none_or(|lease| ![0, lease.grant_index].contains(&revoke.grant_index)) {
         return Err(Refusal::LeaseNotFound.into());
     }
     set(rows, revoke.id, None);
-    Ok(rows.view()?.lease_keys(revoke.id)?)
+    Ok(())
 }
 
 /// Records the remaining time of leases.
@@ -197,6 +207,20 @@ pub(crate) fn attach(
         &[&id.to_be_bytes(), key].concat(),
         attached.then_some(LeaseKey {}),
     );
+    count_key(rows, id, key, attached)
+}
+
+/// Detaches a key that the batch does not use otherwise, with little memory. Does nothing for the id 0.
+pub(crate) fn detach_uncached(rows: &mut SystemBatch<'_>, id: i64, key: &[u8]) -> Result<(), IndexError> {
+    if id == 0 {
+        return Ok(());
+    }
+    rows.delete_uncached::<LeaseKey>(&[&id.to_be_bytes(), key].concat());
+    count_key(rows, id, key, false)
+}
+
+/// Adds a key to the counts of a lease, or subtracts it.
+fn count_key(rows: &mut SystemBatch<'_>, id: i64, key: &[u8], attached: bool) -> Result<(), IndexError> {
     // A revoked lease is deleted before its keys.
     let Some(mut lease) = get(rows, id)? else {
         return Ok(());

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::index::{Index, IndexError, IndexView};
+use crate::index::{Index, IndexError, IndexView, PackedList};
 
 /// The value of a row, as a protobuf message. Hashes compare its encoding, so it must not contain a hash map.
 /// A new table or field needs a new feature level.
@@ -119,6 +119,8 @@ pub struct SystemBatch<'a> {
     index: &'a dyn Index,
     view: Option<Arc<dyn IndexView + 'a>>,
     slots: BTreeMap<Vec<u8>, CachedRow>,
+    /// Writes that reads do not see.
+    uncached: PackedList<(Bytes, Option<Bytes>)>,
 }
 
 struct CachedRow {
@@ -129,8 +131,12 @@ struct CachedRow {
 impl<'a> SystemBatch<'a> {
     /// Creates an empty batch.
     pub fn new(index: &'a dyn Index) -> SystemBatch<'a> {
-        let (view, slots) = (None, BTreeMap::new());
-        SystemBatch { index, view, slots }
+        SystemBatch {
+            index,
+            view: None,
+            slots: BTreeMap::new(),
+            uncached: PackedList::default(),
+        }
     }
 
     /// Returns the view that this batch reads from now on.
@@ -187,9 +193,16 @@ impl<'a> SystemBatch<'a> {
             .insert(full_key::<R>(key), CachedRow { value, is_changed });
     }
 
+    /// Deletes a row that the batch neither reads nor writes otherwise, with little memory.
+    pub(super) fn delete_uncached<R: SystemRow>(&mut self, key: &[u8]) {
+        self.uncached.push((full_key::<R>(key).into(), None));
+    }
+
     /// Returns the changed rows, for [`crate::index::WriteSet`].
-    pub(crate) fn into_writes(self) -> Vec<(Bytes, Option<Bytes>)> {
+    pub(crate) fn into_writes(self) -> PackedList<(Bytes, Option<Bytes>)> {
         let changed = self.slots.into_iter().filter(|(_, slot)| slot.is_changed);
-        changed.map(|(key, slot)| (key.into(), slot.value)).collect()
+        let mut writes = self.uncached;
+        writes.extend(changed.map(|(key, slot)| (key.into(), slot.value)));
+        writes
     }
 }

@@ -380,6 +380,13 @@ fn hash_covers_exactly_the_requested_index() {
     let canceled = store.hash(&options_at(0), &mut || false);
     assert!(matches!(canceled, Err(HashError::Canceled)), "{canceled:?}");
     assert_eq!(store.apply_barrier_waiters(), 0);
+    let pins = store.reader_pins();
+    let revoked = store.hash(&options_at(0), &mut || {
+        pins.revoke(pins.list()[0].id);
+        true
+    });
+    assert!(matches!(revoked, Err(HashError::Revoked(_))), "{revoked:?}");
+    assert!(pins.list().is_empty());
 }
 
 /// Apply resumes even if the waiter does not pin the state in time.

@@ -1,5 +1,6 @@
 //! Tests of the whole store.
 
+mod assertions;
 mod corruption;
 pub mod fixture;
 mod hash;

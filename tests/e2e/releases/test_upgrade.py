@@ -103,6 +103,8 @@ def test_a_mixed_cluster_serves_and_upgrades(scratch):
             cluster.check(clients, "this build leads")
             cluster.lead(2, follower=1)
             cluster.check(clients, "the release leads")
+            # A requested run of this build ends under load.
+            cluster.kvctl("gc", "run", "--wait", nodes=[0, 1])
             assert cluster.levels() == {old_level}
             cluster.install(release, [0, 1])
             cluster.check(clients, "back on the release")

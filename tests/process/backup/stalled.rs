@@ -1,10 +1,11 @@
-//! Goal: a backup continues after a lost connection, and a stalled backup delays no write.
-//! Method: a relay interrupts each connection of the backup after a number of bytes. The space limit is so
-//! low that the member must stall writes if it keeps the log or the snapshot of a paused backup.
+//! Goal: a backup continues after a lost connection, and a stalled backup makes no write fail.
+//! Method: a relay interrupts each connection of the backup after a number of bytes. The disk is so small
+//! that the member must reject writes if it keeps the log or the snapshot of a paused backup.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use nezha_jepsen::cluster::{Cluster, Node, block_on, eventually, retry};
+use nezha_jepsen::cluster::disk::LoopDisk;
+use nezha_jepsen::cluster::{Cluster, Node, block_on, retry};
 use rustix::process::Signal;
 use tokio::io::{AsyncReadExt, copy};
 use tokio::net::{TcpListener, TcpStream};
@@ -16,6 +17,8 @@ use crate::harness::membership::wait_logged;
 
 /// Size of the data, in MiB. It exceeds the buffers of a snapshot transfer.
 const BLOCKS: u64 = 24;
+/// Size of a small disk, in MiB.
+const DISK_MIB: u64 = 160;
 /// Length of the responses that the relay passes on one connection.
 const RELAYED_BYTES: u64 = 7 << 20;
 
@@ -75,60 +78,41 @@ fn a_snapshot_and_the_log_continue_after_lost_connections() {
     });
 }
 
-fn with_little_space() -> Cluster {
+fn on_small_disk() -> (Cluster, LoopDisk) {
     let options = [
-        "--history=off",
+        "--history-bytes-max=8MiB",
         "--space-floor-bytes=8MiB",
-        "--space-amplification-max=1.8",
+        "--admission-timeout=15s",
     ];
-    with_small_segments(Cluster::new(1), &options)
+    let mut cluster = with_small_segments(Cluster::new(1), &options);
+    let disk = LoopDisk::new(cluster.root(), "disk", DISK_MIB).unwrap();
+    cluster.nodes[0].dir = disk.data();
+    (cluster, disk)
 }
 
-/// Overwrites all keys twice, and asserts that no write has stalled.
-async fn overwrite_without_stall(node: &Node) {
-    let conn = node.conn();
-    let status = || retry("a status", || conn.gc_status());
-    let stalls = async || {
-        status()
-            .await
-            .space
-            .map(|space| (space.writes_delayed, space.writes_rejected))
-    };
-    // New keys count as garbage until the next measurement, so the first writes may have stalled.
-    let before = stalls().await;
-    let mut free_bytes = None;
-    for block in (0..BLOCKS).chain(0..BLOCKS).step_by(2) {
-        // On a busy machine, a client can outrun gc without any backup. The wait for pinned files is limited,
-        // so that the idle timeout of the snapshot does not release them.
-        let started = Instant::now();
-        free_bytes = eventually("gc to catch up", TIMEOUT, || async {
-            let status = status().await;
-            let space = status.space.unwrap();
-            let is_pinned = status.job.is_none() && space.pinned_garbage_bytes > 8 << 20;
-            let has_waited = started.elapsed() > Duration::from_secs(3);
-            // The state is that of the last measurement, which may precede many writes.
-            let is_measured = free_bytes != Some(space.disk_free_bytes) || has_waited;
-            let may_write = space.state == "normal" && is_measured || is_pinned && has_waited;
-            may_write
-                .then_some(Some(space.disk_free_bytes))
-                .ok_or(format!("{space:?}"))
-        })
-        .await;
-        put_blocks(node, [block, block + 1]).await;
+/// Overwrites more bytes than the disk has free, and asserts that no write was rejected.
+async fn overwrite_without_rejection(node: &Node) {
+    for block in 0..DISK_MIB - BLOCKS {
+        // At 10 MiB/s, the backup is a long reader before the disk is full.
+        let pause = tokio::time::sleep(Duration::from_millis(100));
+        tokio::join!(put_blocks(node, [block % BLOCKS]), pause);
     }
-    assert_eq!(stalls().await, before);
+    let conn = node.conn();
+    let status = retry("a status", || conn.gc_status()).await;
+    assert_eq!(status.space.unwrap().writes_rejected, 0);
 }
 
 #[test]
-fn a_backup_that_stalls_in_the_log_delays_no_write() {
-    let cluster = with_little_space().start_and_serve();
+fn a_backup_that_stalls_in_the_log_fails_no_write() {
+    let (mut cluster, _disk) = on_small_disk();
+    cluster = cluster.start_and_serve();
     let (target, node) = (Target::new(&cluster, "backup"), &cluster.nodes[0]);
     block_on(async {
         put_blocks(node, 0..BLOCKS).await;
         let backup = target.start("run");
         wait_until(&backup, || target.has(1) && !target.files("log").is_empty());
         backup.signal(Signal::STOP);
-        overwrite_without_stall(node).await;
+        overwrite_without_rejection(node).await;
         let revision = put(node, "last").await;
         backup.signal(Signal::CONT);
         target.wait_revision(&backup, revision);
@@ -137,8 +121,8 @@ fn a_backup_that_stalls_in_the_log_delays_no_write() {
 }
 
 #[test]
-fn a_backup_that_stalls_in_a_snapshot_delays_no_write() {
-    let mut cluster = with_little_space();
+fn a_backup_that_stalls_in_a_snapshot_fails_no_write() {
+    let (mut cluster, _disk) = on_small_disk();
     block_on(async {
         let (target, mut interrupted) = serve_behind_relay(&mut cluster).await;
         let node = &cluster.nodes[0];
@@ -146,8 +130,9 @@ fn a_backup_that_stalls_in_a_snapshot_delays_no_write() {
         let backup = target.start("save");
         let connection = tokio::time::timeout(TIMEOUT, interrupted.recv()).await.unwrap();
         backup.signal(Signal::STOP);
-        overwrite_without_stall(node).await;
+        overwrite_without_rejection(node).await;
         wait_logged(node, "aborted the snapshot of a backup").await;
+        wait_logged(node, "kept obsolete files from being deleted").await;
         target.run("list", USAGE);
         drop((connection, interrupted));
         backup.signal(Signal::CONT);
@@ -157,18 +142,23 @@ fn a_backup_that_stalls_in_a_snapshot_delays_no_write() {
 }
 
 #[test]
-fn a_stalled_snapshot_for_etcd_delays_no_write() {
-    let cluster = with_little_space().plaintext().start_and_serve();
+fn a_stalled_snapshot_for_etcd_fails_no_write() {
+    let (mut cluster, _disk) = on_small_disk();
+    cluster = cluster.plaintext().start_and_serve();
     let node = &cluster.nodes[0];
     block_on(async {
         put_blocks(node, 0..BLOCKS).await;
         let mut client = etcd_client::Client::connect([&node.client], None).await.unwrap();
         let mut stream = client.snapshot().await.unwrap();
         stream.message().await.unwrap();
-        overwrite_without_stall(node).await;
+        overwrite_without_rejection(node).await;
         wait_logged(node, "aborted a snapshot for etcd").await;
-        while let Ok(message) = stream.message().await {
-            assert!(message.is_some(), "an incomplete file must end with an error");
-        }
+        let error = loop {
+            match stream.message().await {
+                Ok(message) => assert!(message.is_some(), "an incomplete file must end with an error"),
+                Err(error) => break error.to_string(),
+            }
+        };
+        assert!(error.contains("disk almost full"), "{error}");
     });
 }

@@ -2,7 +2,7 @@
 //! deletes no data that a lagging member or an open scan needs, and it frees the space.
 //! Method: small segments, so that gc has many segments to rewrite. Gc runs are requested continuously on
 //! every node, during overwrites and kills. Afterwards the test compares every value on every node. The
-//! history is off, so that overwritten values are garbage at once.
+//! history is short, so that overwritten values soon become garbage.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use rand::RngExt;
 use rand::seq::SliceRandom;
 
 use crate::harness::collection::{
-    GcRequests, SEGMENT_BYTES, assert_filled, collect, collect_all, fill, fill_value, jobs, logged, run,
-    with_small_segments,
+    GcRequests, SEGMENT_BYTES, SHORT_HISTORY, assert_filled, collect, collect_all, fill, fill_value, jobs,
+    logged, run, with_small_segments,
 };
 use crate::harness::load::{Ledger, assert_same_on_every_node};
 use crate::harness::membership::wait_logged;
@@ -28,7 +28,7 @@ const HOT_KEYS: usize = 100;
 fn gc_under_kills_loses_nothing() {
     let seed = random::seed("gc_under_kills_loses_nothing", 21);
     let mut rng = random::rng(seed, 0);
-    let mut cluster = with_small_segments(Cluster::new(3), &["--history=off"]);
+    let mut cluster = with_small_segments(Cluster::new(3), &[SHORT_HISTORY]);
     cluster.start_all();
     let (ledger, overwrites) = (Ledger::new(seed), Ledger::of_overwrites(seed, HOT_KEYS));
     block_on(async {
@@ -93,7 +93,7 @@ fn nodes_with_different_gc_settings_stay_equal() {
     for (node, options) in cluster.nodes.iter_mut().zip(options) {
         node.extra = options
             .split(' ')
-            .chain(["--history=off"])
+            .chain([SHORT_HISTORY])
             .map(String::from)
             .collect();
     }
@@ -141,7 +141,7 @@ fn one_lags(name: &str, default_seed: u64, bound: &str, by_snapshot: bool) {
     let seed = random::seed(name, default_seed);
     let mut cluster = with_small_segments(
         Cluster::new(3),
-        &["--history=off", "--lagging-log-bytes-max", bound],
+        &[SHORT_HISTORY, "--lagging-log-bytes-max", bound],
     );
     cluster.start_all();
     block_on(async {
@@ -198,7 +198,7 @@ fn a_member_that_lags_beyond_the_bound_gets_a_snapshot() {
 #[test]
 fn an_open_scan_keeps_its_files_and_gives_them_back() {
     let seed = random::seed("an_open_scan_keeps_its_files_and_gives_them_back", 24);
-    let mut cluster = with_small_segments(Cluster::new(3), &["--history=off"]).steady();
+    let mut cluster = with_small_segments(Cluster::new(3), &[SHORT_HISTORY]).steady();
     cluster.start_all();
     block_on(async {
         cluster.wait_serving().await;
@@ -235,7 +235,7 @@ fn an_open_scan_keeps_its_files_and_gives_them_back() {
 
 #[test]
 fn new_keys_are_sorted_only_after_a_scan_or_on_request() {
-    let options = ["--history=off", "--space-floor-bytes=8MiB"];
+    let options = [SHORT_HISTORY, "--space-floor-bytes=8MiB"];
     let mut cluster = with_small_segments(Cluster::new(1), &options);
     cluster.start_all();
     block_on(async {
@@ -274,7 +274,7 @@ fn new_keys_are_sorted_only_after_a_scan_or_on_request() {
 /// Regression: up to 128 MiB in the active log segment stayed unsorted, and kept their garbage.
 #[test]
 fn a_requested_run_includes_the_active_log_segment() {
-    let mut cluster = Cluster::new(3).with_options(&["--history=off"]).start_and_serve();
+    let mut cluster = Cluster::new(3).with_options(&[SHORT_HISTORY]).start_and_serve();
     block_on(async {
         fill(&cluster, 1, 300, 1..=4).await;
         assert_same_on_every_node(&cluster).await;
@@ -293,7 +293,7 @@ fn a_requested_run_includes_the_active_log_segment() {
 /// Regression: the status reported a failed job until the next request or restart.
 #[test]
 fn a_successful_job_clears_the_last_error() {
-    let cluster = with_small_segments(Cluster::new(1), &["--history=off"]).start_and_serve();
+    let cluster = with_small_segments(Cluster::new(1), &[SHORT_HISTORY]).start_and_serve();
     let values = cluster.nodes[0].dir.join("store-1/values");
     block_on(async {
         fill(&cluster, 1, 300, 1..=1).await;

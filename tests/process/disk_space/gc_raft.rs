@@ -14,7 +14,7 @@ use rand::RngExt;
 use rustix::process::Signal;
 
 use crate::harness::collection::{
-    GcRequests, assert_filled, collect, collect_all, fill, jobs, logged, with_small_segments,
+    GcRequests, SHORT_HISTORY, assert_filled, collect, collect_all, fill, jobs, logged, with_small_segments,
 };
 use crate::harness::load::{Ledger, Load, assert_same_on_every_node};
 use crate::harness::membership::wait_logged;
@@ -61,7 +61,7 @@ async fn assert_unharmed(cluster: &Cluster, ledger: &Ledger, churn: Load, collec
 fn leaders_change_during_gc() {
     let seed = random::seed("leaders_change_during_gc", 31);
     let mut rng = random::rng(seed, 0);
-    let mut cluster = with_small_segments(Cluster::new(3), &["--history=off", "--log-cache-bytes", "1MiB"]);
+    let mut cluster = with_small_segments(Cluster::new(3), &[SHORT_HISTORY, "--log-cache-bytes", "1MiB"]);
     cluster.start_all();
     block_on(async {
         cluster.wait_serving().await;
@@ -147,7 +147,7 @@ const FILL_KEYS: u64 = 6_000;
 fn followers_catch_up_during_gc() {
     let seed = random::seed("followers_catch_up_during_gc", 32);
     let options = [
-        "--history=off",
+        SHORT_HISTORY,
         "--log-cache-bytes",
         "1MiB",
         "--lagging-log-bytes-max",
@@ -287,7 +287,7 @@ fn a_lagging_follower_catches_up_from_the_log(
     seed: u64,
     fail_over: impl AsyncFn(&mut Cluster, usize, usize),
 ) {
-    let mut cluster = with_small_segments(Cluster::new(3).steady(), &["--history=off", "--gc", "manual"]);
+    let mut cluster = with_small_segments(Cluster::new(3).steady(), &[SHORT_HISTORY, "--gc", "manual"]);
     cluster.start_all();
     block_on(async {
         cluster.wait_serving().await;
@@ -333,7 +333,7 @@ fn a_failover_leaves_a_lagging_follower_its_log() {
 fn the_leader_keeps_no_log_for_a_removed_receiver_of_a_snapshot() {
     let seed = random::seed("the_leader_keeps_no_log_for_a_removed_receiver_of_a_snapshot", 26);
     let mut cluster =
-        with_small_segments(Cluster::new(1), &["--history=off", "--gc", "manual"]).start_and_serve();
+        with_small_segments(Cluster::new(1), &[SHORT_HISTORY, "--gc", "manual"]).start_and_serve();
     block_on(async {
         let conn = cluster.nodes[0].conn();
         fill(&cluster, seed, 50, 1..=1).await;

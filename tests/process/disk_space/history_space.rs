@@ -130,7 +130,7 @@ fn the_history_is_shorter_if_a_follower_has_a_small_disk() {
     cluster.kill_and_check();
 }
 
-/// Regression: the leader dropped the history at once. `src/server/tasks/compactor/limit.rs` tests a lasting
+/// Regression: the leader dropped the history at once. `gc/src/policy/tests.rs` tests a lasting
 /// shortage.
 #[test]
 fn the_history_survives_a_short_lack_of_space_on_one_follower() {

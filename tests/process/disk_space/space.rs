@@ -1,9 +1,7 @@
-//! Goal: log and values stay below the limit on space amplification under any overwrites. Nodes delay or
-//! reject writes, with a reason, before they exceed the limit. An almost full disk loses no data, and gc
-//! frees space automatically.
+//! Goal: log and values stay below the limit on space amplification under any overwrites, and nodes reject
+//! writes only on an almost full disk. Such a disk loses no data, and gc frees space automatically.
 //! Method: small segments and a small minimum limit. The test overwrites keys while it monitors the space of
-//! every node, pauses gc until the leader rejects writes, and uses real file systems of 160 MiB. The tests of
-//! the limit have no history, which would add 1 GiB to it.
+//! every node, pauses gc, and uses real file systems of 160 MiB.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -17,7 +15,7 @@ use nezha_jepsen::cluster::programs::{program, run};
 use nezha_jepsen::cluster::{Cluster, Conn, SERVING_PATIENCE, block_on, eventually, retry};
 use tonic::Status;
 
-use crate::harness::collection::with_small_segments;
+use crate::harness::collection::{SHORT_HISTORY, with_small_segments};
 use crate::harness::random;
 
 const VALUE_BYTES: usize = 9_000;
@@ -80,7 +78,7 @@ async fn assert_round(cluster: &Cluster, seed: u64, round: u64) {
 fn overwrites_stay_below_the_bound() {
     let seed = random::seed("overwrites_stay_below_the_bound", 31);
     let mut cluster = cluster(&[
-        "--history=off",
+        SHORT_HISTORY,
         "--space-floor-bytes",
         "8MiB",
         "--space-amplification-max",
@@ -100,9 +98,10 @@ fn overwrites_stay_below_the_bound() {
                     let (mut worst, mut looks) = (0, 0);
                     while !stop.load(Ordering::Relaxed) {
                         let status = conn.gc_status().await.unwrap();
-                        let bound = status.space.as_ref().unwrap().limit_bytes;
+                        let space = status.space.unwrap();
+                        let bytes = status.file_bytes.saturating_sub(space.pinned_garbage_bytes);
                         // The limit is 0 until the node has measured its space for the first time.
-                        if let Some(share) = (status.file_bytes * 1000).checked_div(bound) {
+                        if let Some(share) = (bytes * 1000).checked_div(space.limit_bytes) {
                             looks += 1;
                             worst = worst.max(share);
                         }
@@ -155,9 +154,9 @@ async fn gc_status(cluster: &Cluster, i: usize) -> GcStatusResponse {
 }
 
 #[test]
-fn writes_are_rejected_with_a_reason_while_gc_is_paused() {
-    let seed = random::seed("writes_are_rejected_with_a_reason_while_gc_is_paused", 32);
-    let mut cluster = cluster(&["--history=off", "--space-floor-bytes", "8MiB"]);
+fn writes_continue_with_a_warning_while_gc_is_paused() {
+    let seed = random::seed("writes_continue_with_a_warning_while_gc_is_paused", 32);
+    let mut cluster = cluster(&[SHORT_HISTORY, "--space-floor-bytes", "8MiB"]);
     cluster.start_all();
     block_on(async {
         cluster.wait_serving().await;
@@ -165,30 +164,20 @@ fn writes_are_rejected_with_a_reason_while_gc_is_paused() {
         let conn = cluster.nodes[leader].conn();
         write_round(&conn, seed, 1).await;
         conn.gc_pause().await.unwrap();
-        let refused = write_until_refused(&conn, seed, 2).await;
-        assert_eq!(reason(&refused), Some(Reason::WriteStalled), "{refused}");
-        assert_eq!(ApiError::from_status(&refused).proposed, Some(false));
-        for part in [
-            "live bytes",
-            "limit",
-            "gc is paused",
-            "kvctl gc resume",
-            "--space-amplification-max",
-        ] {
-            assert!(
-                refused.message().contains(part),
-                "{part} is missing in: {}",
-                refused.message()
-            );
-        }
-        let space = gc_status(&cluster, leader).await.space.unwrap();
-        assert!(space.state == "delayed" || space.state == "stopped", "{space:?}");
-        assert!(space.writes_rejected > 0, "{space:?}");
-        assert!(
-            conn.get_stale(&key(1)).await.unwrap().found,
-            "reads must still succeed"
-        );
+        write_round(&conn, seed, 2).await;
+        write_round(&conn, seed, 2).await;
+        let status = gc_status(&cluster, leader).await;
+        let space = status.space.unwrap();
+        assert!(status.file_bytes > space.limit_bytes, "{space:?}");
+        assert_eq!((space.writes_delayed, space.writes_rejected), (0, 0));
+        let warnings = cluster.status(leader).await.warnings.concat();
+        assert!(warnings.contains("kvctl gc resume"), "{warnings}");
         conn.gc_resume().await.unwrap();
+        eventually("files within their limit", SERVING_PATIENCE, || async {
+            let bytes = gc_status(&cluster, leader).await.file_bytes;
+            (bytes < space.limit_bytes).then_some(()).ok_or(bytes.to_string())
+        })
+        .await;
         write_round(&conn, seed, 3).await;
         cluster.wait_caught_up().await;
         assert_round(&cluster, seed, 3).await;
@@ -200,7 +189,7 @@ fn writes_are_rejected_with_a_reason_while_gc_is_paused() {
 fn gc_frees_space_on_an_almost_full_disk() {
     const RESERVE: &str = "48MiB";
     let seed = random::seed("gc_frees_space_on_an_almost_full_disk", 33);
-    // A high space limit, so that the disk becomes full before the limit delays writes.
+    // A high space limit, so that only the disk starts gc.
     let mut cluster = cluster(&["--space-floor-bytes", "1GiB", "--disk-reserve-bytes", RESERVE]);
     let disks = on_disks(&mut cluster, 160);
     cluster.start_all();
@@ -337,8 +326,7 @@ fn a_purge_waits_for_space() {
 #[test]
 fn a_leader_with_a_full_disk_transfers_leadership() {
     let seed = random::seed("a_leader_with_a_full_disk_transfers_leadership", 36);
-    // A history would keep the overwritten values: a leader with free space shortens it only after minutes.
-    let mut cluster = cluster(&["--disk-reserve-bytes", "48MiB", "--history=off"]);
+    let mut cluster = cluster(&["--disk-reserve-bytes", "48MiB"]);
     let disks = on_disks(&mut cluster, 256);
     cluster.start_all();
     block_on(async {

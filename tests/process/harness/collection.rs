@@ -12,6 +12,9 @@ use super::random;
 /// Size of a log segment in these clusters: the minimum of the option.
 pub const SEGMENT_BYTES: u64 = 1 << 20;
 
+/// Option for a history that is as small as these clusters. The default would keep all their garbage.
+pub const SHORT_HISTORY: &str = "--history-bytes-max=1MiB";
+
 /// Size of the values of [`fill`].
 const VALUE_BYTES: usize = 9_000;
 

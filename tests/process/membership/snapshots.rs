@@ -199,7 +199,7 @@ fn a_receiver_that_was_killed_gets_another_snapshot() {
 fn a_receiver_that_stays_down_does_not_stop_writes() {
     let seed = random::seed("a_receiver_that_stays_down_does_not_stop_writes", 34);
     let mut cluster = Cluster::new(3).steady();
-    let space = ["--history=off", "--space-floor-bytes=32MiB"];
+    let space = ["--history-bytes-max=8MiB", "--space-floor-bytes=32MiB"];
     options(
         &mut cluster,
         &[space, ["--snapshot-bytes-per-second", THROTTLE]].concat(),
@@ -220,7 +220,6 @@ fn a_receiver_that_stays_down_does_not_stop_writes() {
             0,
             "writes have waited for the timeout"
         );
-        logged(&cluster, leader, "snapshot transfer aborted", 1).await;
         cluster.start_all();
         assert_equal_everywhere(&cluster, seed, VALUES).await;
     });

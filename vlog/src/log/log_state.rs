@@ -122,7 +122,7 @@ impl LogState {
         }
         assert!(
             !self.durable.contains(id),
-            "{id} holds entries of the log although it is purged"
+            "I5: {id} holds entries of the log although it is purged"
         );
         self.sealed.remove(&id);
         Ok(true)

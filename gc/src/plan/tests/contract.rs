@@ -35,6 +35,7 @@ fn any_statistics_give_a_valid_job() {
             segment_bytes: *[0, SEGMENT, u64::MAX].get(rng.random_range(0..3usize)).unwrap(),
             scanned_per_mille: rng.random_range(0..1000),
             history_headroom_bytes: 0,
+            available_bytes: u64::MAX,
             unsorted_history_per_mille: 500,
         };
         let usage = Usage {

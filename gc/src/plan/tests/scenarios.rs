@@ -5,35 +5,34 @@
 //!
 //! Results for different limits (seed 1;
 //! `cargo test --workspace --lib metrics -- --ignored --nocapture`). A data set of S output segments is
-//! loaded with unique keys in random order, then overwritten 5 times, uniform / zipfian. Gc may copy 3 bytes
-//! per written byte, and twice as many when it has priority. "written" is the write amplification: log and
+//! loaded with unique keys in random order, then overwritten 5 times, uniform / zipfian. Gc may copy 6 bytes
+//! per written byte if it does not pause. "written" is the write amplification: log and
 //! copies of gc per logical byte. "space" is the size of the files per live byte. "slowed" is the number of
 //! delayed writes per 1000; none was rejected. Below S 20, `space_floor_bytes` replaces the limit on space
-//! amplification. All log segments count as scanned; a store without scans behaves like "long records".
+//! amplification. All log segments count as scanned; a store without scans copies less.
 //!
 //! ```text
 //!                         load     overwrites
 //!                      written   written       space, most   mean overlap   L0 of live    slowed
-//! defaults, S 16          1.51   1.96 / 1.65    - / -          9.0 / 10.0   0.42 / 0.35   23 / 10
-//! defaults, S 32          1.51   2.03 / 1.83   1.82 / 1.82    11.1 / 11.3   0.47 / 0.34    0
-//! defaults, S 64          1.57   2.20 / 1.79   1.77 / 1.81    11.2 / 10.8   0.45 / 0.31    0
-//! defaults, S 256         1.89   2.17 / 2.00   1.74 / 1.80    12.0 / 11.7   0.44 / 0.40    0
-//! defaults, S 1024        1.82   2.23 / 2.15   1.80 / 1.54    12.0 / 12.2   0.44 / 0.39    0
-//! S 64 and L0 debt 300    1.76   2.47 / 2.10   1.81 / 1.65    11.6 / 12.0   0.27 / 0.25    0
-//!          L0 debt 800    1.29   1.77 / 1.94   1.82 / 1.80    10.1 / 11.4   0.73 / 0.53    0
-//!          overlap 8      1.57   2.36 / 2.12   1.66 / 1.78     8.1 / 8.1    0.46 / 0.40    0
-//!          overlap 16     1.57   2.03 / 1.69   1.81 / 1.82    14.5 / 13.2   0.44 / 0.30    0
-//!          garbage 500    1.57   2.28 / 2.09   1.62 / 1.64    11.2 / 11.7   0.46 / 0.34    0
-//!          garbage 900    1.57   2.08 / 1.80   1.82 / 1.81    11.1 / 10.6   0.45 / 0.30    0
-//!          bound 1500     1.52   2.55 / 2.63   1.43 / 1.42    11.9 / 12.2   0.48 / 0.21    2 / 0.4
-//!          bound 3000     1.61   2.03 / 1.64   1.97 / 1.92    10.5 / 10.9   0.43 / 0.39    0
-//!          gc at 1        1.54   2.06 / 1.85   1.81 / 1.83    11.4 / 11.7   0.51 / 0.43    0
-//!          gc at 0.5      1.45   1.90 / 1.73   1.88 / 1.89    11.1 / 11.7   0.62 / 0.52   11 / 39
-//!          long records   1.01   1.57 / 1.60   1.82 / 1.82     5.3 / 8.6    1.07 / 0.86    0
+//! defaults, S 16          1.52   1.94 / 1.84   - / -          10.2 / 10.4   0.49 / 0.42   0
+//! defaults, S 32          1.52   1.99 / 2.12   1.78 / 1.77    10.8 / 11.9   0.53 / 0.46   0
+//! defaults, S 64          1.54   2.08 / 2.14   1.78 / 1.73    11.8 / 12.3   0.50 / 0.43   0
+//! defaults, S 256         1.82   2.08 / 1.82   1.78 / 1.78    11.7 / 11.8   0.49 / 0.45   0
+//! defaults, S 1024        2.00   2.53 / 2.06   1.38 / 1.70    14.4 / 13.2   0.60 / 0.51   0
+//! S 64 and L0 debt 300    1.76   2.33 / 1.95   1.79 / 1.72    12.2 / 12.0   0.33 / 0.28   0
+//!          L0 debt 800    1.29   1.79 / 2.51   1.78 / 1.79    10.5 / 12.2   0.78 / 0.68   0
+//!          overlap 8      1.54   2.25 / 2.43   1.76 / 1.73    8.1 / 8.7     0.52 / 0.47   0
+//!          overlap 16     1.54   1.97 / 1.97   1.78 / 1.78    14.3 / 15.5   0.50 / 0.43   0
+//!          garbage 500    1.54   2.22 / 2.48   1.64 / 1.74    10.8 / 12.7   0.51 / 0.42   0
+//!          garbage 900    1.54   2.06 / 1.93   1.78 / 1.78    11.8 / 12.3   0.50 / 0.44   0
+//!          bound 1500     1.52   2.62 / 3.13   1.40 / 1.42    12.2 / 12.7   0.51 / 0.40   0
+//!          bound 3000     1.54   1.96 / 1.68   2.05 / 2.09    10.2 / 10.7   0.50 / 0.44   0
+//!          gc at 0.5      1.12   1.47 / 1.48   2.03 / 2.04    13.3 / 29.1   1.14 / 0.97   8 / 85
+//!          gc at 2        1.45   1.84 / 1.77   1.83 / 1.86    11.7 / 12.2   0.67 / 0.55   0
+//!          long records   1.01   1.73 / 2.05   1.77 / 1.77    9.2 / 10.0    1.20 / 1.14   0
 //! ```
 //!
-//! With the defaults, the write amplification stays at least a tenth below 2.5 at every size and for both
-//! workloads. Lower limits on debt or overlap make scans more sequential, but use up this margin.
+//! Lower limits on debt or overlap make scans more sequential, but gc then writes more.
 
 use nezha_seeds::{PrintSeedOnPanic, seeds};
 use rand::rngs::StdRng;
@@ -49,7 +48,7 @@ fn metrics() {
     let base = Sim::limits;
     let mut cases: Vec<(&str, u64, Limits, f64)> = Vec::new();
     for segments in [16, 32, 64, 256, 1024] {
-        cases.push(("defaults", segments, base(), 3.0));
+        cases.push(("defaults", segments, base(), 6.0));
     }
     for l0_debt_per_mille in [300, 800] {
         cases.push((
@@ -59,7 +58,7 @@ fn metrics() {
                 l0_debt_per_mille,
                 ..base()
             },
-            3.0,
+            6.0,
         ));
     }
     for overlap_max in [8, 16] {
@@ -70,7 +69,7 @@ fn metrics() {
                 overlap_max,
                 ..base()
             },
-            3.0,
+            6.0,
         ));
     }
     for garbage_per_mille in [500, 900] {
@@ -81,7 +80,7 @@ fn metrics() {
                 garbage_per_mille,
                 ..base()
             },
-            3.0,
+            6.0,
         ));
     }
     for space_amplification_max_per_mille in [1500, 3000] {
@@ -92,13 +91,13 @@ fn metrics() {
                 space_amplification_max_per_mille,
                 ..base()
             },
-            3.0,
+            6.0,
         ));
     }
-    for pace in [0.5, 1.0] {
+    for pace in [0.5, 2.0] {
         cases.push(("pace", 64, base(), pace));
     }
-    cases.push(("long records", 64, long_records(), 3.0));
+    cases.push(("long records", 64, long_records(), 6.0));
     for (name, segments, limits, pace) in cases {
         for zipfian in [false, true] {
             let (loaded, metrics) = overwritten(1, &limits, segments, zipfian, pace);
@@ -125,7 +124,7 @@ fn overwrites_keep_the_space_limit_with_low_write_amplification() {
             (200, true),
         ] {
             for limits in [Sim::limits(), long_records()] {
-                let (loaded, metrics) = overwritten(seed, &limits, segments, zipfian, 3.0);
+                let (loaded, metrics) = overwritten(seed, &limits, segments, zipfian, 6.0);
                 let case = format!(
                     "{segments} segments, zipfian {zipfian}, seed {seed}, {limits:?}: {}",
                     metrics.summary()
@@ -199,7 +198,7 @@ fn other_limits_are_kept() {
                 ..base.clone()
             };
             // A low limit needs more copying, so gc must be faster.
-            let (_, metrics) = overwritten(seed, &limits, 64, seed % 2 == 0, 12.0);
+            let (_, metrics) = overwritten(seed, &limits, 64, seed % 2 == 0, 24.0);
             let case = format!("bound {bound}, seed {seed}: {}", metrics.summary());
             println!("{case}");
             assert!(metrics.allowance_max_per_mille <= 1000, "{case}");
@@ -257,12 +256,9 @@ fn deletes_free_space() {
         }
     }
     println!("{}", sim.metrics.summary());
-    assert!(
-        sim.metrics.allowance_max_per_mille <= 1000,
-        "{}",
-        sim.metrics.summary()
-    );
+    assert_eq!(sim.metrics.delayed, 0);
     sim.run_gc();
+    assert!(!sim.pressure().needs_gc());
     let (files, full) = sim.files();
     assert!(files <= 2 * full + 30, "{files} files for {full} full ones");
     (0..keys_of(200)).for_each(|number| sim.delete(spread(number)));
@@ -350,7 +346,7 @@ fn random_workloads() {
             ..base
         };
         let mut sim = Sim::new(seed, limits);
-        sim.gc_speed = rng.random_range(0.2..10.0);
+        sim.gc_speed = rng.random_range(0.4..20.0);
         let numbers = rng.random_range(500..6000);
         let zipfian = Keys::zipfian(numbers);
         let mut newest = 0;

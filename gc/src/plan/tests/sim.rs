@@ -1,12 +1,13 @@
 //! Simulation of a store with gc. It keeps keys and record lengths, but no values.
 //!
-//! Each write is one step. Gc copies a certain number of bytes per byte written. As in the real store, writes
+//! Each write is one step. The policy decides about jobs and rates. As in the real store, writes
 //! overwrite and delete keys while a job runs, and the job relocates only unchanged records at its end. The
 //! simulation asserts every invariant.
 
 mod check;
 mod collector;
 mod full_job;
+mod member;
 mod metrics;
 mod segment;
 pub(super) mod workload;
@@ -18,9 +19,10 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::plan::segment_stat::to_per_mille;
-use crate::plan::{ExtraSpace, LEVEL_LOG, LEVEL_RUNS, Limits, Pressure, SegmentStat, Usage, pressure};
+use crate::plan::{LEVEL_LOG, LEVEL_RUNS, Limits, Pressure, SegmentStat, Usage, pressure};
 
 pub(super) use check::check_job;
+use member::Member;
 pub(super) use metrics::Metrics;
 use segment::{OVERHEAD_BYTES, Record, RunningJob, Segment};
 pub(super) use segment::{RECORD_BYTES, SEGMENT_BYTES};
@@ -40,7 +42,7 @@ struct IndexEntry {
 pub(super) struct Sim {
     pub(super) rng: StdRng,
     pub(super) limits: Limits,
-    /// Bytes that gc copies per byte written. Twice as many when gc has priority.
+    /// Highest rate at which gc copies, relative to the rate of writers.
     pub(super) gc_speed: f64,
     pub(super) metrics: Metrics,
     /// A lagging follower needs the log segments from this one on, so they are not purged.
@@ -49,7 +51,7 @@ pub(super) struct Sim {
     segments: BTreeMap<SegmentId, Segment>,
     active: SegmentId,
     running: Option<RunningJob>,
-    extra_space: ExtraSpace,
+    pub(super) member: Member,
     revision: u64,
     value_segments: u64,
     live_bytes: u64,
@@ -67,14 +69,14 @@ impl Sim {
         let mut sim = Sim {
             rng: StdRng::seed_from_u64(seed),
             limits,
-            gc_speed: 3.0,
+            gc_speed: 6.0,
             metrics: Metrics::default(),
             needed_from: None,
             index: BTreeMap::new(),
             segments: BTreeMap::new(),
             active: SegmentId::new(0),
             running: None,
-            extra_space: ExtraSpace::default(),
+            member: Member::new(),
             revision: 0,
             value_segments: 0,
             live_bytes: 0,
@@ -110,6 +112,15 @@ impl Sim {
         self.step(key, None);
     }
 
+    /// Deletes keys in no time, as the delete of a range does.
+    pub(super) fn delete_at_once(&mut self, keys: impl IntoIterator<Item = u64>) {
+        for old in keys.into_iter().filter_map(|key| self.index.remove(&key)) {
+            self.segments.get_mut(&old.segment).unwrap().live -= old.bytes;
+            self.live_bytes -= old.bytes;
+            self.member.add_history(old.bytes);
+        }
+    }
+
     pub(super) fn oldest(&self) -> Option<u64> {
         self.index.keys().next().copied()
     }
@@ -119,13 +130,12 @@ impl Sim {
     }
 
     fn step(&mut self, key: u64, value: Option<u64>) {
-        self.admit(value.unwrap_or(DELETE_BYTES));
+        if !self.admit(value.unwrap_or(DELETE_BYTES) + FRAME_BYTES) {
+            return;
+        }
         self.revision += 1;
         let revision = self.revision;
-        if let Some(old) = self.index.remove(&key) {
-            self.segments.get_mut(&old.segment).unwrap().live -= old.bytes;
-            self.live_bytes -= old.bytes;
-        }
+        self.delete_at_once([key]);
         let segment = self.segments.get_mut(&self.active).unwrap();
         let length = value.unwrap_or(DELETE_BYTES) + FRAME_BYTES;
         segment.bytes += length;
@@ -152,10 +162,15 @@ impl Sim {
     fn rotate_log(&mut self) {
         self.active = SegmentId::new(self.active.get() + 1);
         self.segments.insert(self.active, Segment::new(LEVEL_LOG));
-        self.changed = true;
+        self.changed |= self.is_due(self.active.get());
     }
 
-    /// Pins some of the sealed segments, as scans and snapshots do, and unpins the others.
+    /// Whether a step that visits all segments is due at its `count`th occasion. It is rare in a large store.
+    fn is_due(&self, count: u64) -> bool {
+        count.is_multiple_of(1 + self.segments.len() as u64 / 256)
+    }
+
+    /// Makes some of the sealed segments ineligible, as a corruption does, and the others eligible.
     pub(super) fn pin(&mut self, per_mille: u64) {
         let active = self.active;
         for (id, segment) in &mut self.segments {
@@ -172,11 +187,6 @@ impl Sim {
 
     pub(super) fn stats(&self) -> Vec<SegmentStat> {
         let sealed = self.segments.iter().filter(|(id, _)| **id != self.active);
-        let busy = |id: &SegmentId| {
-            let running = self.running.as_ref();
-            running.is_some_and(|running| running.job.inputs.contains(id))
-        };
-        let needed = |id: &SegmentId| self.needed_from.is_some_and(|first| *id >= first);
         let stats = sealed.map(|(id, segment)| SegmentStat {
             id: *id,
             level: segment.level,
@@ -187,7 +197,7 @@ impl Sim {
             scanned_bytes: 0,
             history_value_bytes: 0,
             keys: (!id.is_log()).then(|| segment.keys()),
-            eligible: !(segment.pinned || busy(id) || id.is_log() && needed(id)),
+            eligible: !segment.pinned && segment.obsolete_after.is_none(),
         });
         stats.collect()
     }
@@ -199,19 +209,27 @@ impl Sim {
         }
     }
 
-    fn pressure(&mut self) -> Pressure {
-        let normal = pressure(&[], self.usage(), &self.limits);
-        self.extra_space
-            .update(normal, self.running.as_ref().map(|running| &running.job))
+    /// The limits with the space that the history may take.
+    fn limits_with_history(&self) -> Limits {
+        Limits {
+            history_headroom_bytes: self.member.history.bytes_max,
+            ..self.limits.clone()
+        }
+    }
+
+    /// The pressure of all files, pinned ones included.
+    pub(super) fn pressure(&self) -> Pressure {
+        pressure(&[], self.usage(), &self.limits_with_history())
     }
 
     fn sample(&mut self) {
         let now = self.pressure();
-        let over = now.file_bytes.saturating_sub(now.live_bytes);
+        let over = now.file_bytes - now.live_bytes;
+        let amplification_per_mille = to_per_mille(now.file_bytes, now.live_bytes);
+        let is_due = self.revision.is_multiple_of(64) && self.is_due(self.revision / 64);
         let metrics = &mut self.metrics;
-        let taken = to_per_mille(over, now.allowed_bytes());
-        metrics.allowance_max_per_mille = metrics.allowance_max_per_mille.max(taken);
-        if self.revision.is_multiple_of(64) {
+        metrics.allowance_max_per_mille = metrics.allowance_max_per_mille.max((now.share() * 1000.0) as u64);
+        if is_due {
             let log = self
                 .segments
                 .values()
@@ -219,13 +237,13 @@ impl Sim {
             metrics.l0_sum +=
                 to_per_mille(log.map(|segment| segment.bytes).sum(), now.live_bytes).min(100_000);
             metrics.samples += 1;
-            metrics.amplification_sum += now.amplification_per_mille.min(100_000);
+            metrics.amplification_sum += amplification_per_mille.min(100_000);
             if over > self.limits.space_floor_bytes {
                 let most = metrics.amplification_max_per_mille;
-                metrics.amplification_max_per_mille = most.max(now.amplification_per_mille);
+                metrics.amplification_max_per_mille = most.max(amplification_per_mille);
             }
             metrics.files_max = metrics.files_max.max(self.segments.len() as u64);
-            if self.revision.is_multiple_of(1024) {
+            if metrics.samples.is_multiple_of(16) {
                 let overlap = self.overlap();
                 self.metrics.overlap_sum += overlap * 16;
                 self.metrics.overlap_max = self.metrics.overlap_max.max(overlap);

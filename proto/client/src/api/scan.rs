@@ -53,6 +53,8 @@ pub struct Scan {
     failures: u32,
     /// When a member first lacked the revision of the scan since the last chunk.
     lagging_since: Option<Instant>,
+    /// Why the previous stream has ended.
+    last_cause: String,
 }
 
 struct ScanStream {
@@ -105,6 +107,7 @@ impl Client {
             failed: false,
             failures: 0,
             lagging_since: None,
+            last_cause: String::new(),
         }
     }
 }
@@ -211,6 +214,7 @@ impl Scan {
         if self.failures >= FAILURES_MAX && !may_catch_up {
             return Err(self.interrupted(&endpoint, FailureKind::Broken, cause));
         }
+        self.last_cause = cause;
         let options = &self.client.inner.options;
         tokio::time::sleep(full_jitter(
             options.backoff_base,
@@ -308,9 +312,11 @@ impl Scan {
             Some(Reason::RevisionCompacted) if is_resumed && self.request.revision == 0 => {
                 Err(ClientError::ScanInterrupted {
                     endpoint: endpoint.address().to_owned(),
-                    cause: "its stream has ended, and the history no longer has its revision (see kvd's \
-                            --scan-lifetime, --auto-compaction-retention and --history-bytes-max)"
-                        .to_owned(),
+                    cause: format!(
+                        "its stream has ended ({}), and the history no longer has its revision (see kvd's \
+                         --scan-lifetime, --auto-compaction-retention and --history-bytes-max)",
+                        self.last_cause
+                    ),
                     is_compacted: true,
                     at: Box::new(self.position.clone()),
                 })

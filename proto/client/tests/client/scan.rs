@@ -185,12 +185,14 @@ async fn a_scan_ends_without_its_revision_or_its_permission() {
     let (_, error) = collect(&client(&server), ScanRequest::default()).await;
     let Some(ClientError::ScanInterrupted {
         at,
+        cause,
         is_compacted: true,
         ..
     }) = error
     else {
         panic!("{error:?}")
     };
+    assert!(cause.contains("ended before the last chunk"), "{cause}");
     assert_eq!(at.resume_key, "a");
 
     let server = refusing_to_resume(Reason::PermissionDenied, 1).await;

@@ -233,7 +233,7 @@ fn rows_of_the_system_table_are_checked_and_printed() {
     let planted = Planted::new();
     let lease = |id: u8, value: &'static [u8]| (vec![2, 0, 0, 0, 0, 0, 0, 0, id].into(), Some(value.into()));
     planted.change(|index| WriteSet {
-        system: vec![lease(7, b"\x08\x3c"), lease(8, b"\x08")],
+        system: vec![lease(7, b"\x08\x3c"), lease(8, b"\x08")].into(),
         ..unchanged(index)
     });
     let report = planted.check();
@@ -307,7 +307,7 @@ fn a_wrong_value_ref_is_found() {
                 ..entry.clone()
             };
             planted.change(|index| WriteSet {
-                entries: vec![(key.clone(), Some(moved))],
+                entries: vec![(key.clone(), Some(moved))].into(),
                 ..unchanged(index)
             });
             let report = planted.check();
@@ -329,7 +329,7 @@ fn a_wrong_value_ref_is_found() {
             ..entry
         };
         planted.change(|index| WriteSet {
-            entries: vec![(key, Some(revised))],
+            entries: vec![(key, Some(revised))].into(),
             ..unchanged(index)
         });
         assert_eq!(planted.check().problems_total, 1);
@@ -348,7 +348,7 @@ fn a_value_ref_to_a_missing_segment_is_found() {
         ..entry
     };
     planted.change(|index| WriteSet {
-        entries: vec![(key, Some(moved))],
+        entries: vec![(key, Some(moved))].into(),
         ..unchanged(index)
     });
     let report = planted.check();

@@ -112,7 +112,8 @@ impl HealthMonitor {
     pub(crate) fn check(&self, store: &Store, timing: Timing, is_log_hanging: bool, has_leader: bool) {
         let writes = store.data().write_monitor();
         let file_error = writes.check(timing.health_interval(), timing.attempt_timeout());
-        let (log, (disk_bytes, available_bytes)) = (store.log(), *store.measured_disk.lock());
+        let log = store.log();
+        let disk = *store.measured_disk.lock();
         let index = |id: Option<nezha_vlog::LogId>| id.map_or(0, |id| id.index);
         let applied = store.index().state().applied;
         let sample = Sample {
@@ -124,7 +125,7 @@ impl HealthMonitor {
             applied: index(applied),
             received_frames: self.received_frames.load(Ordering::Relaxed),
             apply_cpu_ticks: store.apply_cpu_ticks(),
-            lacks_space: log.disk_full().is_some() || disk_bytes > 0 && available_bytes == 0,
+            lacks_space: log.disk_full().is_some() || disk.total_bytes > 0 && disk.available_bytes == 0,
             has_file_error: file_error.is_some(),
             is_log_hanging,
             has_leader,

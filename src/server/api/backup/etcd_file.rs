@@ -52,10 +52,15 @@ impl<'a> EtcdFile<'a> {
         })
     }
 
-    /// Returns the layout of the file. Reads no values.
-    pub fn measure(&mut self) -> io::Result<Layout> {
+    /// Returns the layout of the file. Reads no values. Fails when `is_canceled` returns true.
+    pub fn measure(&mut self, is_canceled: impl Fn() -> bool) -> io::Result<Layout> {
         let mut rows = FilePass::new(self.view, Writer::measure()?);
-        self.for_each(|key, entry| rows.put(key, &entry, Bytes::new()))?;
+        self.for_each(|key, entry| {
+            if is_canceled() {
+                return Err(io::ErrorKind::BrokenPipe.into());
+            }
+            rows.put(key, &entry, Bytes::new())
+        })?;
         rows.finish()
     }
 

@@ -15,6 +15,7 @@ use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::SnapshotResponse;
 use nezha_etcd_snapshot::{SCHEMA_VERSION, Sorter};
 use nezha_raft::ChunkWriter;
+use nezha_store::ReaderPin;
 use nezha_store::txn::Refusal;
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -40,6 +41,8 @@ const RUN_BYTES: usize = 4 << 20;
 const ETCD_BYTES_MAX: u64 = 8 << 30;
 /// Pause between two attempts to reach a leader.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// Interval at which the temporary file is compared with the free space.
+const SPACE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Starts a snapshot, and returns the body of its response.
 pub(super) async fn start(
@@ -61,8 +64,8 @@ pub(super) async fn start(
     let (queue, messages) = mpsc::channel(1);
     let task = spawn_isolated(async move {
         let end = tokio::select! {
-            end = export.send(&queue) => end,
-            error = export.transfers.wait_space_short(&export.sorted_bytes) => Err(error),
+            end = export.run(&queue) => end,
+            error = export.wait_space_short() => Err(error),
             () = queue.closed() => Err(export.transfers.aborted("its client has disconnected")),
         };
         drop(slot);
@@ -115,22 +118,47 @@ struct Export {
 }
 
 impl Export {
+    /// Waits until writes need the space of the temporary file. Returns the error for the client.
+    async fn wait_space_short(&self) -> CallError {
+        loop {
+            sleep(SPACE_INTERVAL).await;
+            let bytes = self.sorted_bytes.load(Ordering::Relaxed);
+            if let Err(error) = self.transfers.check_sort_space(bytes) {
+                return error;
+            }
+        }
+    }
+
+    /// Waits for memory and for other sorts, and then sends all messages unless it loses its pin.
+    async fn run(self: &Arc<Self>, queue: &mpsc::Sender<(Bytes, Permit)>) -> Result<(), CallError> {
+        let bytes = self.account.thread_bytes() + 2 * RUN_BYTES as u64;
+        let until = Instant::now() + IDLE_TIMEOUT;
+        let memory = self.account.acquire(Purpose::Keys, bytes, until).await?;
+        let sorting = self.transfers.sorting.clone().lock_owned().await;
+        let pin = self.transfers.store.reader_pins().register("etcd snapshot");
+        let handle = pin.handle();
+        let sent = handle
+            .unless_revoked(self.send(memory, sorting, pin, queue))
+            .await;
+        sent.map_err(|revoked| self.transfers.aborted(&revoked.to_string()))?
+    }
+
     /// Starts the thread, and sends all messages. The thread ends if this future is dropped.
-    async fn send(self: &Arc<Self>, queue: &mpsc::Sender<(Bytes, Permit)>) -> Result<(), CallError> {
+    async fn send(
+        self: &Arc<Self>,
+        memory: Permit,
+        sorting: OwnedMutexGuard<()>,
+        pin: ReaderPin,
+        queue: &mpsc::Sender<(Bytes, Permit)>,
+    ) -> Result<(), CallError> {
         let Self {
             transfers, account, ..
         } = &**self;
         let (executor, this) = (transfers.store.executor(), self.clone());
-        let (bytes, until) = (
-            account.thread_bytes() + 2 * RUN_BYTES as u64,
-            Instant::now() + IDLE_TIMEOUT,
-        );
-        let memory = account.acquire(Purpose::Keys, bytes, until).await?;
-        let sorting = transfers.sorting.clone().lock_owned().await;
         let (mut out, mut chunks) = ChunkWriter::new(executor.clone(), BLOB_BYTES);
         let ((measured_tx, measured), (end_tx, end)) = (oneshot::channel(), oneshot::channel());
         executor.spawn_detached(move || {
-            let _ = end_tx.send(this.write(sorting, measured_tx, &mut out));
+            let _ = end_tx.send(this.write(sorting, pin, measured_tx, &mut out));
             drop(memory);
         });
         // A thread that fails before its measurement sends no chunks.
@@ -174,6 +202,7 @@ impl Export {
     fn write(
         &self,
         sorting: OwnedMutexGuard<()>,
+        pin: ReaderPin,
         measured: oneshot::Sender<(u64, u64)>,
         out: &mut ChunkWriter,
     ) -> io::Result<()> {
@@ -199,12 +228,16 @@ impl Export {
         };
         let sorter = Sorter::new(store.data().path().into(), RUN_BYTES);
         let mut file = EtcdFile::sort(&*view, sorter, before_run)?;
-        let layout = file.measure()?;
+        let layout = file.measure(|| measured.is_closed())?;
         drop(sorting);
         let (account, bytes) = (self.account.clone(), file.value_bytes_max as u64);
         let until = Instant::now() + IDLE_TIMEOUT;
-        let acquire = async move { account.acquire(Purpose::Response, bytes, until).await };
-        let _longest_value = store.executor().block_on(acquire).map_err(io::Error::other)?;
+        let handle = pin.handle();
+        let acquired = store.executor().block_on(async move {
+            let acquire = account.acquire(Purpose::Response, bytes, until);
+            handle.unless_revoked(acquire).await.map_err(io::Error::other)
+        });
+        let _longest_value = acquired?.map_err(io::Error::other)?;
         let _ = measured.send((view.state().revision, layout.bytes()));
         file.write(super_version.clone(), layout, out)
     }

@@ -6,7 +6,6 @@
 use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,7 +15,7 @@ use nezha_raft::{ChunkWriter, RaftHandle};
 use nezha_store::index::AppliedState;
 use nezha_store::{Store, StoreError, export_with_hash};
 use tokio::sync::{Semaphore, mpsc, oneshot};
-use tokio::time::{sleep, sleep_until, timeout};
+use tokio::time::{sleep_until, timeout};
 
 use crate::node_state::Responder;
 use crate::platform::{Mutex, spawn_isolated};
@@ -30,8 +29,6 @@ const TRANSFERS_MAX: usize = 8;
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time that a request waits for its chunk.
 const CHUNK_WAIT: Duration = Duration::from_secs(2);
-/// Interval at which a transfer compares its pinned files with the free space.
-const SPACE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The offset of a chunk, and the receiver of the response.
 type ChunkRequest = (u64, oneshot::Sender<Result<ReadSnapshotResponse, CallError>>);
@@ -77,18 +74,20 @@ impl Transfers {
         let (super_version, executor) = (self.store.super_version(), self.store.executor());
         let (out, chunks) = ChunkWriter::new(executor.clone(), CHUNK_BYTES);
         let ((state_tx, state), (hash_tx, hash)) = (oneshot::channel(), oneshot::channel());
+        let pin = self.store.reader_pins().register("backup");
+        let handle = pin.handle();
         executor.spawn_detached(move || {
+            let _pin = pin;
             let on_state = |state: &AppliedState| _ = state_tx.send(state.clone());
             let hash = export_with_hash(&super_version, out, on_state, &|| hash_tx.is_closed());
             let _ = hash_tx.send(hash);
         });
         let this = self.clone();
         spawn_isolated(async move {
-            let sorted_bytes = AtomicU64::new(0);
-            let end = tokio::select! {
-                end = this.serve(&mut requests, chunks, hash) => end,
-                error = this.wait_space_short(&sorted_bytes) => Err(error),
-            };
+            let served = handle
+                .unless_revoked(this.serve(&mut requests, chunks, hash))
+                .await;
+            let end = served.unwrap_or_else(|revoked| Err(this.aborted(&revoked.to_string())));
             drop(slot);
             if let Err(error) = &end {
                 tracing::warn!(reason = error.message, "aborted the snapshot of a backup");
@@ -193,7 +192,7 @@ impl Transfers {
 
     /// Checks that a temporary file of `bytes` bytes is not larger than the space that remains for writes.
     pub(super) fn check_sort_space(&self, bytes: u64) -> Result<(), CallError> {
-        let available = self.write_controller.current_space().disk.available_bytes();
+        let available = self.write_controller.disk().available_bytes();
         if bytes <= available {
             return Ok(());
         }
@@ -201,22 +200,5 @@ impl Transfers {
             "sorting the keys needs at least {bytes} bytes on disk, and {available} are available; free \
              space, or use `kvctl backup`"
         )))
-    }
-
-    /// Waits until the obsolete files that readers pin, or a temporary file of `sorted_bytes` bytes, could
-    /// soon delay writes. Returns the error for the client.
-    pub(super) async fn wait_space_short(&self, sorted_bytes: &AtomicU64) -> CallError {
-        loop {
-            sleep(SPACE_INTERVAL).await;
-            if let Err(error) = self.check_sort_space(sorted_bytes.load(Ordering::Relaxed)) {
-                return error;
-            }
-            let store = self.store.clone();
-            let pinned = self.store.executor().spawn_blocking(move || store.pinned_bytes());
-            let is_leader = self.raft.metrics().role.is_leader();
-            if pinned.await.unwrap_or(0) > self.write_controller.current_space().spare_bytes(is_leader) {
-                return self.aborted("writes need the space that it pins");
-            }
-        }
     }
 }

@@ -14,7 +14,7 @@ use nezha_api::etcd::{KeyValue, RangeRequest, RangeResponse};
 use nezha_api::v1::{KeyMetadata, Row, ScanRequest, ScanResponse};
 use nezha_store::index::ScanRange;
 use nezha_store::txn::{CountCache, RangeError, check_revision, key_range};
-use nezha_store::{Cursor, KeyScan, PinnedView, Rest, StoreError, SuperVersion};
+use nezha_store::{Cursor, KeyScan, PinRevoked, PinnedView, ReaderPin, Rest, StoreError, SuperVersion};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
@@ -23,6 +23,7 @@ use tonic::body::Body;
 
 use super::{KvHandler, validate};
 use crate::api::etcd::errors::stream_status;
+use crate::api::readers::revoked_error;
 use crate::gate::call_context::CallContext;
 use crate::gate::key_ranges::scan_range;
 use crate::gate::refusal::refusal_error;
@@ -60,6 +61,7 @@ struct ScanPlan {
     /// The request of a `RangeStream`, and the cache of its counts; `None` for a scan of `nezha.v1`.
     range_stream: Option<(RangeRequest, Arc<CountCache>)>,
     super_version: Arc<SuperVersion>,
+    pin: ReaderPin,
     _memory: Permit,
 }
 
@@ -78,6 +80,7 @@ impl KvHandler {
             range_stream: None,
             _memory: self.reserve_scan(&call).await?,
             super_version: self.store.super_version(),
+            pin: self.store.reader_pins().register("scan"),
         };
         Ok(self.spawn_scan(plan, call))
     }
@@ -102,6 +105,7 @@ impl KvHandler {
             range_stream: Some((request, counts)),
             _memory: self.reserve_scan(&call).await?,
             super_version: self.store.super_version(),
+            pin: self.store.reader_pins().register("scan"),
         };
         Ok(self.spawn_scan(plan, call))
     }
@@ -135,14 +139,21 @@ impl KvHandler {
         let (this, (queue, messages)) = (self.clone(), mpsc::channel(1));
         let task = spawn_isolated(async move {
             let mut sent_key = plan.options.resume_key.clone();
+            let handle = plan.pin.handle();
+            let sending = handle.unless_revoked(this.send_scan(plan, &call, &queue, &mut sent_key));
             let sent = tokio::select! {
                 biased;
                 () = queue.closed() => return Status::ok(""),
-                sent = timeout_at(call.deadline, this.send_scan(plan, &call, &queue, &mut sent_key)) => sent,
+                sent = timeout_at(call.deadline, sending) => sent,
             };
             match sent {
-                Ok(Ok(())) => Status::ok(""),
-                Ok(Err(error)) if Instant::now() < call.deadline => stream_status(&call, error),
+                Ok(Ok(Ok(()))) => Status::ok(""),
+                Ok(Ok(Err(error))) if Instant::now() < call.deadline => stream_status(&call, error),
+                Ok(Err(PinRevoked)) => {
+                    let mut error = revoked_error(&call);
+                    error.resume_key = Some(sent_key);
+                    stream_status(&call, error)
+                }
                 // A new scan can resume after the last sent key.
                 _ => stream_status(&call, errors::scan_expired(&this.responder.name, &sent_key)),
             }

@@ -10,6 +10,7 @@ use nezha_store::{HashError, HashOptions, Store};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use crate::api::readers::revoked_error;
 use crate::gate::call_context::CallContext;
 use crate::gate::key_ranges::scan_range;
 use crate::gate::refusal::refusal_error;
@@ -29,7 +30,8 @@ impl Hasher {
     ///
     /// Stops at the deadline or when the client disconnects, because the SuperVersion keeps obsolete files.
     /// Errors: OVERLOADED without memory for its thread; INVALID_STATE if the requested log index has
-    /// passed; TIMED_OUT if it is not reached, or the range not read, in time; DATA_CORRUPT; STOPPING.
+    /// passed; TIMED_OUT if it is not reached, or the range not read, in time; SCAN_EXPIRED if it loses its
+    /// pin; DATA_CORRUPT; STOPPING.
     pub async fn hash(&self, request: HashRequest, call: &CallContext) -> Result<HashResponse, CallError> {
         let asked = request.applied_index;
         let hash_options = hash_options(request, call)?;
@@ -66,6 +68,7 @@ impl Hasher {
             ),
             HashError::Refused(refusal) => refusal_error(refusal),
             HashError::Canceled => errors::timed_out(&self.responder.name, "the rest of the range"),
+            HashError::Revoked(_) => revoked_error(call),
             HashError::Store(error) => self.responder.local_store_error(&error),
         })?;
         let agreement = match self.store.marks().difference() {

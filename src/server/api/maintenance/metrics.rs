@@ -214,7 +214,7 @@ impl MaintenanceHandler {
         let index = store.index();
         let (state, cache) = (index.state(), index.cache_stats());
         let (disk_bytes, disk) = (store.disk_bytes()?, store.disk_space()?);
-        let reserve_bytes = self.gc.write_controller().space().disk.reserve_bytes;
+        let reserve_bytes = self.gc.write_controller().disk().reserve_bytes;
         let backups = store.backups();
         let times = [
             ("continuous", backups.continuous_ms),

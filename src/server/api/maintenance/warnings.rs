@@ -12,7 +12,7 @@ const FREE_RESERVES_MIN: u64 = 3;
 
 impl MaintenanceHandler {
     pub(super) async fn warnings(&self, disk: &DiskSpace) -> Vec<String> {
-        let reserve_bytes = self.gc.write_controller().space().disk.reserve_bytes;
+        let reserve_bytes = self.gc.write_controller().disk().reserve_bytes;
         let mut warnings = Vec::from_iter(disk_warning(disk, reserve_bytes));
         // A follower may lag behind the progress of the backup.
         if self.raft.metrics().is_leader() {
@@ -23,13 +23,14 @@ impl MaintenanceHandler {
             let text = "the history was shortened for lack of space in the last hour: see `kvctl gc status`";
             warnings.push(text.to_owned());
         }
+        warnings.extend(self.gc.warning().map(str::to_owned));
         warnings.extend(self.certificates.warnings().await);
         warnings
     }
 
     /// Returns why the disk of this member takes no puts; empty if it has space.
     pub(super) fn disk_low(&self) -> String {
-        let disk = self.gc.write_controller().space().disk;
+        let disk = self.gc.write_controller().disk();
         if !disk.low {
             return String::new();
         }

@@ -30,8 +30,6 @@ const PROPOSAL_OVERHEAD_BYTES: u64 = 1 << 10;
 const SMALL_PROPOSAL_BYTES: u32 = 64 << 10;
 /// Retry delay for clients if too many bytes are proposed.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
-/// Retry delay for clients during a write stall.
-const SPACE_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Passes commands to Raft.
 pub struct Proposer {
@@ -233,7 +231,7 @@ impl Proposer {
 
     /// Waits until a write is not delayed or stopped for space.
     ///
-    /// Errors: WRITE_STALLED or NO_SPACE (proposed=false) if this takes longer than the maximum wait for
+    /// Errors: NO_SPACE (proposed=false) if this takes longer than the maximum wait for
     /// admission; the error of an active alarm.
     async fn space_for(&self, command: &Command, call: &CallContext) -> Result<PendingWrite, CallError> {
         if command.has_puts() {
@@ -275,7 +273,6 @@ impl Proposer {
                     "no majority has space for this put besides its reserve: free space on the followers";
                 errors::no_space(&name, free, needed, advice)
             }
-            WriteStallCause::SpaceLimit(text) => errors::write_stalled(own, &text, SPACE_RETRY_AFTER),
         }
     }
 }

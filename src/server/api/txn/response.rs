@@ -14,6 +14,7 @@ use nezha_store::{Cursor, SuperVersion};
 
 use super::read::WHOLE_BYTES_MAX;
 use super::{Failure, TxnHandler};
+use crate::api::readers::revoked_error;
 use crate::gate::call_context::CallContext;
 use crate::memory::{Admitted, Permit, Purpose, Reply};
 
@@ -87,9 +88,10 @@ impl TxnHandler {
             // values.
             let copies = if bytes > WHOLE_BYTES_MAX { 2 } else { 1 };
             // Until the deadline, because the transaction may already have written.
-            let permit = call
-                .reserve_until_deadline(Purpose::Response, copies * size.total())
-                .await?;
+            let reserving = call.reserve_until_deadline(Purpose::Response, copies * size.total());
+            let pin = self.store.reader_pins().register("response");
+            let reserved = pin.handle().unless_revoked(reserving).await;
+            let permit = reserved.map_err(|_| revoked_error(call))??;
             drop(key_permit);
             let this = self.clone();
             // The thread holds the permit, because it continues if the client disconnects.

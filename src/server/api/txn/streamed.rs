@@ -12,7 +12,7 @@ use nezha_api::codec::field_len;
 use nezha_api::errors::{self, CallError, Reason};
 use nezha_api::etcd::{RangeResponse, ResponseHeader, TxnResponse};
 use nezha_store::txn::{CommandResult, OperationResult, RangeRead, RangeResult, pair_bytes};
-use nezha_store::{Cursor, Rest, StoreError, SuperVersion};
+use nezha_store::{Cursor, PinHandle, PinRevoked, ReaderPin, Rest, StoreError, SuperVersion};
 use prost::Message;
 use prost::encoding::{self, WireType};
 use tokio::time::{Instant, timeout_at};
@@ -22,6 +22,7 @@ use tonic::{Code, Status};
 use super::TxnHandler;
 use super::response::inner_header;
 use crate::api::etcd;
+use crate::api::readers::revoked_error;
 use crate::gate::call_context::CallContext;
 use crate::memory::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
 use crate::memory::{Permit, Purpose};
@@ -53,23 +54,26 @@ pub(super) enum ResponseType {
 /// new call.
 pub(super) fn reject_first_retry(call: &CallContext, read_hash: u64) -> Result<(), CallError> {
     let mut expired = call.account.expired_reads.lock();
-    expired.retain(|(_, at)| at.elapsed() < RETRY_DELAY_MAX);
-    let Some(position) = expired.iter().position(|(hash, _)| *hash == read_hash) else {
+    expired.retain(|(_, at, _)| at.elapsed() < RETRY_DELAY_MAX);
+    let Some(position) = expired.iter().position(|(hash, ..)| *hash == read_hash) else {
         return Ok(());
     };
-    expired.swap_remove(position);
-    Err(errors::plain(
-        Code::Unavailable,
-        "the previous response to this read was not received within --scan-lifetime; retry, or use `limit`",
-    ))
+    let (.., error) = expired.swap_remove(position);
+    Err(error)
+}
+
+/// Records the error that [`reject_first_retry`] returns. The reset of a stream cannot state a cause.
+fn record_expired(call: &CallContext, read_hash: u64, error: CallError) {
+    let expired = (read_hash, Instant::now(), error);
+    call.account.expired_reads.lock().push(expired);
 }
 
 impl TxnHandler {
     /// Starts to send the values of `result`, and returns the body of the response. `keys` counts its keys.
     /// `read_hash` identifies a retry of the request.
     ///
-    /// Errors: OVERLOADED; LIMIT_EXCEEDED above 2 GiB. If a value is corrupt or the client is too slow, the
-    /// stream is reset.
+    /// Errors: OVERLOADED; LIMIT_EXCEEDED above 2 GiB. If a value is corrupt, the client is too slow, or
+    /// the response loses its pin, the stream is reset.
     pub(super) async fn stream(
         self: &Arc<Self>,
         result: CommandResult,
@@ -79,13 +83,15 @@ impl TxnHandler {
         mut call: CallContext,
     ) -> Result<Body, CallError> {
         // The response keeps gc from deleting files, like a scan.
+        let pin = self.store.reader_pins().register("response");
+        let handle = pin.handle();
         let expiry = Instant::now() + self.scan_lifetime;
         call.deadline = call.deadline.min(expiry);
         // The request is no longer in memory. Writes and a graceful stop wait for its permit.
         call.permit = None;
         let header = self.responder.etcd_header(result.revision);
         // Runs on a blocking thread, because a million keys would delay Raft.
-        let layout = move || (ResponseLayout::new(result, header, response_type), keys);
+        let layout = move || (ResponseLayout::new(result, pin, header, response_type), keys);
         let (layout, keys) = self.readers.run(&call, layout).await?;
         if layout.len > RESPONSE_BYTES_MAX {
             let text = format!(
@@ -96,40 +102,45 @@ impl TxnHandler {
         }
         keys.resize(layout.pair_bytes);
         let bytes = RESPONSE_OVERHEAD_BYTES + layout.largest_value_bytes as u64;
-        let values = call.reserve_until_deadline(Purpose::Response, bytes).await?;
+        let reserving = call.reserve_until_deadline(Purpose::Response, bytes);
+        let reserved = handle.unless_revoked(reserving).await;
+        let values = reserved.map_err(|_| revoked_error(&call))??;
         // The Rust client waits beyond its stated deadline while bytes arrive. Other clients cancel the call
         // at their deadline.
         call.deadline = expiry;
         let (writer, body) = ResponseWriter::new(call.account.clone());
-        spawn_isolated(self.clone().send(layout, writer, [keys, values], read_hash, call));
+        spawn_isolated(
+            self.clone()
+                .send(layout, handle, writer, [keys, values], read_hash, call),
+        );
         Ok(body)
     }
 
-    /// Sends a response. Releases its memory and its files when it was sent, or when it times out.
+    /// Sends a response. Releases its memory and its files when it was sent, times out, or loses its pin.
     async fn send(
         self: Arc<Self>,
         layout: ResponseLayout,
+        handle: PinHandle,
         mut writer: ResponseWriter,
         permits: [Permit; 2],
         read_hash: u64,
         call: CallContext,
     ) {
         let bytes = layout.len;
-        let written = timeout_at(
-            call.deadline,
-            self.write_layout(layout, &mut writer, permits, &call),
-        )
-        .await;
-        let error = match written {
-            Ok(result) => result.err(),
+        let writing = handle.unless_revoked(self.write_layout(layout, &mut writer, permits, &call));
+        let error = match timeout_at(call.deadline, writing).await {
+            Ok(Ok(result)) => result.err(),
+            Ok(Err(PinRevoked)) => {
+                record_expired(&call, read_hash, revoked_error(&call));
+                Some(revoked_error(&call))
+            }
             Err(_) => {
                 let address = &call.account.address;
                 tracing::warn!(address, bytes, "streamed response timed out (--scan-lifetime)");
                 if call.is_etcd {
-                    call.account
-                        .expired_reads
-                        .lock()
-                        .push((read_hash, Instant::now()));
+                    let text = "the previous response to this read was not received within --scan-lifetime; \
+                                retry, or use `limit`";
+                    record_expired(&call, read_hash, errors::plain(Code::Unavailable, text));
                 }
                 Some(errors::timed_out(
                     &self.responder.name,
@@ -196,11 +207,18 @@ struct ResponseLayout {
 struct RangeLayout {
     before: Vec<u8>,
     pairs: Cursor,
+    /// `None` if `pairs` reads no values, and so holds no SuperVersion.
+    _pin: Option<Arc<ReaderPin>>,
     after: Vec<u8>,
 }
 
 impl ResponseLayout {
-    fn new(result: CommandResult, header: ResponseHeader, response_type: ResponseType) -> Self {
+    fn new(
+        result: CommandResult,
+        pin: ReaderPin,
+        header: ResponseHeader,
+        response_type: ResponseType,
+    ) -> Self {
         let head = match response_type {
             ResponseType::Range => TxnResponse::default(),
             ResponseType::Txn => TxnResponse {
@@ -216,6 +234,7 @@ impl ResponseLayout {
             pair_bytes: 0,
             largest_value_bytes: 0,
         };
+        let files = result.super_version.zip(Some(Arc::new(pin)));
         for operation in result.txn.operations {
             let OperationResult::Range {
                 revision,
@@ -229,20 +248,25 @@ impl ResponseLayout {
                 ResponseType::Range => header,
                 ResponseType::Txn => inner_header(revision),
             };
-            let super_version = result.super_version.clone().filter(|_| !keys_only);
-            layout.add(selected, header, super_version, response_type);
+            layout.add(
+                selected,
+                header,
+                files.clone().filter(|_| !keys_only),
+                response_type,
+            );
         }
         layout
     }
 
-    /// Adds a range. `super_version` is `None` if the response has only its keys.
+    /// Adds a range. `files` is `None` if the response has only its keys.
     fn add(
         &mut self,
         selected: RangeResult,
         header: ResponseHeader,
-        super_version: Option<Arc<SuperVersion>>,
+        files: Option<(Arc<SuperVersion>, Arc<ReaderPin>)>,
         response_type: ResponseType,
     ) {
+        let (super_version, pin) = files.unzip();
         let mut kvs_len = 0;
         for pair @ (key, entry) in &selected.pairs {
             let value_len = super_version.as_ref().map_or(0, |_| entry.value_len());
@@ -273,7 +297,12 @@ impl ResponseLayout {
         first_fields.encode_raw(&mut before);
         self.len += before.len() + kvs_len + after.len();
         let pairs = Cursor::over(selected.pairs, super_version);
-        self.ranges.push(RangeLayout { before, pairs, after });
+        self.ranges.push(RangeLayout {
+            before,
+            pairs,
+            _pin: pin,
+            after,
+        });
     }
 }
 

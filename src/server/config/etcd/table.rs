@@ -5,8 +5,8 @@ use std::time::Duration;
 use Rule::{Converted, Custom, Ignored, Refused, Same};
 
 use crate::config::VALUE_BYTES_CEILING;
-use crate::config::history::HISTORY_BYTES_MIN;
 use crate::config::options::LOG_LEVEL;
+use nezha_gc::policy::HISTORY_BYTES_MIN;
 
 /// The meaning of a flag.
 #[derive(Clone, Copy)]

@@ -1,7 +1,6 @@
-//! Sets the limit of the history, and compacts old revisions. Acts only on the leader, and only through log
-//! entries.
+//! Proposes the limit of the history that `nezha_gc::policy` has decided, and compacts old revisions. Acts
+//! only on the leader, and only through log entries.
 
-mod limit;
 mod schedule;
 
 use std::sync::Arc;
@@ -13,8 +12,7 @@ use tokio::time::Instant;
 
 use crate::config::HistoryConfig;
 use crate::platform::Mutex;
-use crate::space::{Space, WriteController};
-use limit::{LimitController, lowest_limit};
+use crate::tasks::gc::GcWorker;
 use nezha_raft::{RaftHandle, ServerState, WriteError};
 use nezha_store::{Store, command};
 use schedule::Schedule;
@@ -29,24 +27,19 @@ pub struct Compactor {
     config: HistoryConfig,
     raft: RaftHandle,
     store: Arc<Store>,
-    write_controller: Arc<WriteController>,
+    gc: Arc<GcWorker>,
     /// When this member has last dropped revisions for lack of space.
     shortened_at: Mutex<Option<Instant>>,
 }
 
 impl Compactor {
-    /// Creates the compactor of a node. `write_controller` reports the space pressure.
-    pub fn new(
-        config: HistoryConfig,
-        raft: RaftHandle,
-        store: Arc<Store>,
-        write_controller: Arc<WriteController>,
-    ) -> Self {
+    /// Creates the compactor of a node.
+    pub fn new(config: HistoryConfig, raft: RaftHandle, store: Arc<Store>, gc: Arc<GcWorker>) -> Self {
         Self {
             config,
             raft,
             store,
-            write_controller,
+            gc,
             shortened_at: Mutex::default(),
         }
     }
@@ -61,37 +54,39 @@ impl Compactor {
     /// Runs until the runtime ends.
     pub async fn run(self: Arc<Self>) {
         let mut schedule = Schedule::new(self.config.retention, Instant::now());
-        let mut limits = LimitController::new(self.config);
         loop {
             tokio::time::sleep(INTERVAL).await;
             // Followers follow the schedule too, so that elections do not postpone compactions.
             let expired = schedule.next(Instant::now(), self.store.index().revision());
             if self.raft.metrics().role == ServerState::Leader {
                 // After a failure, this leader or the next one tries again.
-                let _ = self.check(&mut limits, expired).await;
+                let _ = self.check(expired).await;
             } else {
-                limits = LimitController::new(self.config);
+                self.gc.set_cluster_disks(None);
             }
         }
     }
 
     /// Updates limit and time of the history, and compacts it at the revision `expired` unless this is done.
-    async fn check(&self, limits: &mut LimitController, expired: Option<u64>) -> Result<(), WriteError> {
-        if self.config.limit(0) == 0 && !self.store.index().state().history.is_on() {
+    async fn check(&self, expired: Option<u64>) -> Result<(), WriteError> {
+        if self.config.limit().bytes(0) == 0 && !self.store.index().state().history.is_on() {
             return Ok(());
         }
-        let disks = self.raft.member_disks().await;
-        let (state, space) = (self.store.index().state(), self.write_controller.space());
-        let wanted = limits.next(Instant::now(), &state, &disks);
-        let (bytes_max, clock_ms) = (
-            wanted.max(lowest_limit(state.history.bytes_max, &space)),
-            self.store.executor().clock_ms(),
-        );
+        self.gc.set_cluster_disks(Some(self.raft.cluster_disks().await));
+        let decided = self.gc.history_bytes_max().await;
+        let state = self.store.index().state();
+        let bytes_max = decided.unwrap_or(state.history.bytes_max);
+        let clock_ms = self.store.executor().clock_ms();
         if bytes_max != state.history.bytes_max {
             self.write(Request::SetHistoryLimit(SetHistoryLimit { bytes_max, clock_ms }))
                 .await?;
             tracing::info!(bytes_max, "limit of the history changed");
-            if bytes_max < state.history.bytes().min(self.config.limit(state.live_bytes)) {
+            if bytes_max
+                < state
+                    .history
+                    .bytes()
+                    .min(self.config.limit().bytes(state.live_bytes))
+            {
                 *self.shortened_at.lock() = Some(Instant::now());
             }
         } else if state.history.needs_clock(clock_ms) {
@@ -103,15 +98,7 @@ impl Compactor {
         if let Some(lost) = self.store.marks().lost_revision() {
             self.drop_changes(lost).await?;
         }
-        let mut revision = expired.unwrap_or(0);
-        if let [_, second, _, ..] = state.history.buckets[..]
-            && is_close_to_stall(&space)
-            && !self.store.index().history_value_bytes().is_empty()
-        {
-            revision = revision.max(second.first);
-            tracing::warn!(revision, "compacting the history early: gc needs the space");
-            *self.shortened_at.lock() = Some(Instant::now());
-        }
+        let revision = expired.unwrap_or(0);
         if revision > state.compacted().max(1) {
             tracing::debug!(revision, "compacting the history");
             // Apply refuses the entry if a client has compacted more in the meantime.
@@ -149,13 +136,4 @@ impl Compactor {
     async fn write(&self, request: Request) -> Result<(), WriteError> {
         self.raft.write(command::request(request)).await.map(drop)
     }
-}
-
-/// Whether writes will soon be delayed because gc does not keep up. Pinned garbage does not count: a
-/// compaction cannot free it.
-fn is_close_to_stall(space: &Space) -> bool {
-    space.pressure.filter(|_| !space.paused).is_some_and(|now| {
-        let margin = now.slow_bytes.saturating_sub(now.urgent_bytes) / 8;
-        now.file_bytes + margin >= now.slow_bytes + now.held_garbage_bytes
-    })
 }

@@ -1,13 +1,10 @@
-//! Decides when gc runs, and how fast. [`GcWorker`] runs one job at a time, on the files of this node only.
-//!
-//! The crate `nezha_gc` plans the jobs, and `nezha_store::gc` copies their records.
+//! Measures the space of this node, and executes the decisions of `nezha_gc::policy`. [`GcWorker`] runs one
+//! job at a time, on the files of this node only. `nezha_store::gc` copies the records.
 
-mod blocking_rate_limiter;
-mod rate_controller;
 mod reclaim;
 mod repair;
 mod space_monitor;
 mod status;
 mod worker;
 
-pub use worker::{GcSettings, GcWorker};
+pub use worker::GcWorker;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use nezha_gc::plan::{Limits, plan};
-use nezha_store::{StoreError, StoreStats};
+use nezha_gc::policy::{JobRequest, SEALED_GARBAGE_MIN};
+use nezha_store::StoreError;
 use nezha_vlog::SegmentId;
 use tokio::sync::SetOnce;
 use tokio::time::{Instant, sleep, timeout};
@@ -24,8 +24,6 @@ const TRIM_WAIT: Duration = Duration::from_secs(10);
 /// Pause after a pass, so that a loop of calls causes few flushes and small segments.
 const PASS_PAUSE: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Minimum garbage for which a pass seals the active log segment, in bytes.
-const SEALED_GARBAGE_MIN: u64 = 256 << 10;
 
 type Outcome = Result<(), String>;
 
@@ -73,24 +71,16 @@ impl GcWorker {
         let mut remaining: BTreeSet<SegmentId> = {
             // The outputs of a running job may have values that were compacted since.
             let _job = self.job_lock.lock().await;
-            self.stats().await?.segments.iter().map(|stat| stat.id).collect()
+            self.sealed_segments()
         };
         // While a reader pins the inputs, each job would only take more space.
         while self.delete_when_unpinned().await && self.collect_some(&mut remaining).await? {}
-        self.wait_stall_end().await;
+        // A put directly after the call must find the free space.
+        self.decide(None).await?;
         let index = self.store.index();
-        let bytes_max = self.write_controller.space().disk.free_bytes / 4;
-        // Not on the thread pool, for which a stop of the node may wait.
+        let bytes_max = self.write_controller.disk().free_bytes / 4;
         self.on_gc_thread(move || index.compact(bytes_max).map_err(StoreError::from))
             .await
-    }
-
-    /// Gives the space monitor time to lift a write stall, so that a put directly after the call succeeds.
-    async fn wait_stall_end(&self) {
-        let started = Instant::now();
-        while self.needs_space() && started.elapsed() < RELEASE_WAIT {
-            sleep(POLL_INTERVAL).await;
-        }
     }
 
     /// Waits until this member has applied the compactions so far, and has trimmed their revisions.
@@ -116,7 +106,7 @@ impl GcWorker {
     }
 
     /// Makes the log segments with garbage eligible: seals the active one, and waits for the other members.
-    async fn release_log(&self) {
+    async fn release_log(self: &Arc<Self>) {
         let per_mille = u64::from(self.settings.limits.garbage_only().garbage_per_mille);
         let newest_with_garbage = |sealed: bool, bytes_min: u64| {
             let live = self.store.index().live_bytes();
@@ -127,9 +117,7 @@ impl GcWorker {
                 segment.sealed == sealed && garbage >= bytes_min.max(segment.bytes * per_mille / 1000)
             })
         };
-        if newest_with_garbage(false, SEALED_GARBAGE_MIN).is_some()
-            && !self.write_controller.space().disk.full
-        {
+        if newest_with_garbage(false, SEALED_GARBAGE_MIN).is_some() && !self.write_controller.disk().full {
             let _ = timeout(ROTATION_TIMEOUT, self.seal_log(SEALED_GARBAGE_MIN)).await;
         }
         let last = newest_with_garbage(true, 0).and_then(|segment| segment.last);
@@ -142,9 +130,7 @@ impl GcWorker {
     async fn delete_when_unpinned(&self) -> bool {
         let (mut pinned, started) = (self.store.pinned_segments(), Instant::now());
         loop {
-            let job = self.job_lock.lock().await;
             self.delete_obsolete_files().await;
-            drop(job);
             let still_pinned = self.store.pinned_segments();
             pinned.retain(|id, _| still_pinned.contains_key(id));
             if pinned.is_empty() {
@@ -167,38 +153,10 @@ impl GcWorker {
         if self.state().paused {
             return Err(JobError::Paused);
         }
-        // Another job may just have collected the segments.
-        self.delete_obsolete_files().await;
-        let mut stats = self.stats().await?;
-        for stat in &mut stats.segments {
-            stat.eligible &= remaining.contains(&stat.id);
-        }
-        let disk = self.write_controller.space().disk;
-        let adapt = if disk.is_short() {
-            Limits::disk_almost_full
-        } else {
-            Limits::clone
-        };
-        let mut limits = adapt(&stats.reserve_history(&self.settings.limits)).garbage_only();
-        // Leaves space for writes. The smallest jobs exceed this limit, and use the disk reserve.
-        limits.job_bytes_max = limits.job_bytes_max.min(disk.available_bytes() / 2);
-        let planned = self
-            .store
-            .executor()
-            .spawn_blocking(move || plan(&stats.segments, stats.usage, &limits));
-        let Some(job) = planned.await? else {
+        let Some(planned) = self.decide(Some(JobRequest::Reclaim(remaining.clone()))).await? else {
             return Ok(false);
         };
-        remaining.retain(|id| job.inputs.binary_search(id).is_err());
-        self.run_and_report(job, stats.store).await.map(|_| true)
-    }
-
-    async fn stats(&self) -> Result<StoreStats, JobError> {
-        let (store, purgeable) = (self.store.clone(), self.purgeable().index);
-        let stats = self
-            .store
-            .executor()
-            .spawn_blocking(move || store.segment_stats(purgeable));
-        Ok(stats.await??)
+        remaining.retain(|id| planned.job.inputs.binary_search(id).is_err());
+        self.run_and_report(planned).await.map(|_| true)
     }
 }

@@ -8,9 +8,9 @@ use nezha_vlog::SegmentId;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout};
 
-use super::worker::{GcWorker, JobError, ROTATION_TIMEOUT};
+use super::worker::{GcWorker, JobError, PlannedJob, ROTATION_TIMEOUT};
 use nezha_store::StoreError;
-use nezha_store::gc::{Fetched, GcStep, RewriteStats, plan_repair, repair, update_marks};
+use nezha_store::gc::{Fetched, RewriteStats, plan_repair, repair, update_marks};
 
 /// An attempt may scan the whole index. The pause after it is this many times as long, within the limits.
 const PAUSE_FACTOR: u32 = 5;
@@ -101,12 +101,15 @@ impl GcWorker {
         };
         // The segment is deleted only after a flush of the index. A copy that leaves no space for this flush,
         // or for the next start, would keep the disk full.
-        let disk = self.write_controller.space().disk;
+        let disk = self.write_controller.disk();
         let (needed, free) = (job.copy_bytes + disk.reserve_bytes / 4, disk.free_bytes);
         if job.copy_bytes > 0 && needed > free {
             return Err(JobError::NoSpace { needed, free });
         }
-        Ok(self.run_and_report(job, store_number).await?.finished)
+        Ok(self
+            .run_and_report(PlannedJob { job, store_number })
+            .await?
+            .finished)
     }
 
     /// Runs a repair job. It has no rate limit, because it copies only one segment. Blocking.
@@ -130,15 +133,8 @@ impl GcWorker {
             }
             fetched
         };
-        repair(
-            &self.store,
-            job,
-            store_number,
-            &mut fetch,
-            &mut |step| match step {
-                GcStep::Search(_) => self.record_copied(0),
-                GcStep::Copy(bytes) => self.record_copied(bytes),
-            },
-        )
+        repair(&self.store, job, store_number, &mut fetch, &mut |step| {
+            self.record_step(step)
+        })
     }
 }

@@ -1,106 +1,37 @@
-//! Measures space and foreground latency several times a second, and updates the write controller and the gc
-//! rate.
+//! Measures this member for [`nezha_gc::policy`], and executes the decisions that need no job.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use nezha_gc::plan::{Pressure, SpaceState, pressure};
-use nezha_vlog::{Log, SegmentId};
-use tokio::time::Instant;
+use nezha_gc::policy::{self, ClusterDisks, Decisions, HistoryUsage, JobRequest, State, Worker};
+use nezha_store::{Disk, MeasuredDisk, StoreError};
+use tokio::time::{Instant, sleep};
 
-use super::rate_controller::{RateController, RateInputs, Sample, TICK};
-use super::worker::{GcWorker, JobError};
+use super::worker::{GcWorker, JobError, JobProgress, PlannedJob};
 use crate::space::catch_up_controller::{CatchUpController, CatchUpInputs};
-use crate::space::write_admission::Space;
-use nezha_store::Disk;
 
-/// Ticks between two measurements of the space.
-const SPACE_TICKS: u32 = 3;
-/// Weight of the newest measurement in a mean rate.
-const NEWEST_WEIGHT: f64 = 0.2;
-
-/// Exponential moving average of a rate, in bytes per second.
-#[derive(Debug, Default)]
-struct MeanRate(f64);
-
-impl MeanRate {
-    fn record(&mut self, bytes: u64, time: Duration) {
-        let rate = bytes as f64 / time.as_secs_f64().max(0.001);
-        self.0 += (rate - self.0) * NEWEST_WEIGHT;
-    }
-
-    fn per_second(&self) -> u64 {
-        self.0 as u64
-    }
-}
-
-/// Measures how much was appended to the log, from the lengths of its segments.
-#[derive(Debug, Default)]
-struct LogGrowth {
-    last: Option<(SegmentId, u64)>,
-}
-
-impl LogGrowth {
-    /// Returns the bytes appended since the last call.
-    fn take(&mut self, log: &Log) -> u64 {
-        let segments = log.segments();
-        let Some(newest) = segments.iter().max_by_key(|segment| segment.id) else {
-            return 0;
-        };
-        let Some((id, bytes)) = self.last.replace((newest.id, newest.bytes)) else {
-            return 0;
-        };
-        let newer = segments.iter().filter(|segment| segment.id >= id);
-        newer
-            .map(|segment| segment.bytes)
-            .sum::<u64>()
-            .saturating_sub(bytes)
-    }
-}
+/// Interval at which a follower checks whether it has become the leader.
+const ROLE_INTERVAL: Duration = Duration::from_millis(100);
 
 impl GcWorker {
     /// Runs until the runtime ends.
     pub async fn monitor_space(self: Arc<Self>) {
-        let (mut rate_controller, mut catch_up_controller) =
-            (RateController::new(), CatchUpController::new());
-        let mut groups = self.group_commits();
-        let mut log_growth = LogGrowth::default();
-        let (mut write_rate, mut unstalled_rate) = (MeanRate::default(), MeanRate::default());
-        let (mut measured_at, mut needed) = (Instant::now(), 0);
-        for tick in 0u32.. {
-            if tick % SPACE_TICKS == 0 {
-                let time = measured_at.elapsed();
-                measured_at = Instant::now();
-                write_rate.record(log_growth.take(self.store.log()), time);
-                let before = self.write_controller.space();
-                if before.state() < SpaceState::Slow {
-                    let admitted = self.store.disk_budget().admitted_bytes() - before.admitted_bytes;
-                    unstalled_rate.record(admitted, time);
-                }
-                match self.measure_space(before.disk, unstalled_rate.per_second()).await {
-                    Ok(space) => {
-                        self.report_changes(&before, &space);
-                        self.write_controller.update(space);
-                        if space.spare_bytes(true) == 0 {
-                            self.store.snapshot_pins().release_idle(std::time::Instant::now());
-                        }
-                        needed = needed_rate(write_rate.per_second(), space.pressure);
-                    }
-                    Err(error) => tracing::warn!(%error, "cannot measure disk space, retrying"),
-                }
+        let mut catch_up_controller = CatchUpController::default();
+        loop {
+            if let Err(error) = self.decide(None).await {
+                tracing::warn!(%error, "cannot measure disk space, retrying");
+                self.write_controller.set_pace(None);
+                sleep(policy::INTERVAL_MAX).await;
             }
-            let now = self.group_commits();
-            let sample = Sample {
-                groups: now.groups - groups.groups,
-                nanos: now.nanos - groups.nanos,
-            };
-            groups = now;
-            let rate = rate_controller.next(sample, self.rate_inputs(needed));
-            self.rate.store(rate, Ordering::Relaxed);
-            let rate = catch_up_controller.next(self.catch_up_inputs(sample.groups, write_rate.per_second()));
+            let decisions = self.decisions();
+            let rate = catch_up_controller.next(CatchUpInputs {
+                now: Instant::now(),
+                urgent: decisions.is_urgent || self.write_controller.disk().is_short(),
+                write_rate: decisions.write_rate(),
+                committed: self.store.log().committed(),
+            });
             self.raft.catch_up_limiter().set_rate(rate);
-            tokio::time::sleep(TICK).await;
+            sleep(decisions.interval).await;
         }
     }
 
@@ -112,7 +43,7 @@ impl GcWorker {
             if !self.raft.metrics().role.is_leader() {
                 self.write_controller.set_follower_limit(None);
                 has_limit = false;
-                tokio::time::sleep(TICK).await;
+                sleep(ROLE_INTERVAL).await;
                 continue;
             }
             // Each follower has either counted these writes, or has them in its backlog.
@@ -129,142 +60,136 @@ impl GcWorker {
                     continue;
                 }
             }
-            tokio::time::sleep(TICK * SPACE_TICKS).await;
+            sleep(policy::INTERVAL_MAX).await;
         }
     }
 
-    fn rate_inputs(&self, needed: u64) -> RateInputs {
-        let state = self.state();
-        RateInputs {
-            copying: state.running.is_some(),
-            urgent: self.write_controller.space().is_urgent(),
-            needed,
-        }
+    /// Sets the disks of the members for the following decisions; `None` unless this member leads.
+    pub fn set_cluster_disks(&self, disks: Option<ClusterDisks>) {
+        self.state().cluster_disks = disks;
     }
 
-    fn catch_up_inputs(&self, groups: u64, write_rate: u64) -> CatchUpInputs {
-        let log = self.store.log();
-        CatchUpInputs {
-            urgent: self.write_controller.space().is_urgent(),
-            groups,
-            write_rate,
-            last: log.last_log_id(),
-            committed: log.committed(),
-        }
+    /// Decides again, and returns the limit of the history in bytes; `None` without cluster disks, or if the
+    /// measurement fails.
+    pub async fn history_bytes_max(self: &Arc<Self>) -> Option<u64> {
+        self.decide(None).await.ok()?;
+        self.decisions().history_bytes_max
     }
 
-    fn group_commits(&self) -> Sample {
-        let (groups, nanos) = self.raft.group_times().sums();
-        Sample { groups, nanos }
+    /// Returns the last decisions.
+    pub(super) fn decisions(&self) -> Arc<Decisions> {
+        self.state().decisions.clone()
     }
 
-    async fn measure_space(&self, disk: Disk, unstalled_bytes_per_second: u64) -> Result<Space, JobError> {
-        let (store, limits) = (self.store.clone(), self.settings.limits.clone());
-        let purgeable = self.purgeable().index;
-        let (automatic, paused) = (self.settings.automatic, self.state().paused);
-        let executor = store.executor().clone();
-        let measured = executor.spawn_blocking(move || -> Result<Space, JobError> {
-            let admitted_bytes = store.disk_budget().admitted_bytes();
-            let stats = store.segment_stats(purgeable)?;
-            let full = store.log().disk_full().is_some();
-            let mut total = 0;
-            let free_bytes = || {
-                store
-                    .disk_space()
-                    .inspect(|space| total = space.total)
-                    .map(|space| space.free)
+    /// Measures, decides and executes. Returns the job for `request`, whose caller must hold the job lock.
+    pub(super) async fn decide(
+        self: &Arc<Self>,
+        request: Option<JobRequest>,
+    ) -> Result<Option<PlannedJob>, JobError> {
+        // The blocking thread holds the lock, because it continues if the caller is cancelled.
+        let decision_lock = self.decision_lock.clone().lock_owned().await;
+        let (worker, now) = (self.clone(), Instant::now().into_std());
+        let log = self.raft.log_usage();
+        let decided = self.store.executor().spawn_blocking(move || {
+            let _decision_lock = decision_lock;
+            let (total_bytes, disk) = worker.measure_disk()?;
+            let (state, store_number) = worker.measure(now, log, disk, request)?;
+            let mut decisions = policy::decide(&worker.settings, state, &worker.decisions());
+            *worker.store.measured_disk.lock() = MeasuredDisk {
+                total_bytes,
+                available_bytes: disk.available_bytes(),
+                usable_bytes: decisions.usable_bytes,
             };
-            let disk = store.disk_budget().measure(disk, full, free_bytes)?;
-            *store.measured_disk.lock() = (total, disk.available_bytes());
-            Ok(Space {
-                pressure: automatic
-                    .then(|| pressure(&stats.segments, stats.usage, &stats.reserve_history(&limits))),
-                paused,
-                disk,
-                unstalled_bytes_per_second,
-                admitted_bytes,
-            })
+            let job = decisions.job.take();
+            worker.execute(decisions);
+            Ok(job.map(|job| PlannedJob { job, store_number }))
         });
-        let mut space = measured.await??;
-        let mut guard = self.state();
-        let state = &mut *guard;
-        let running = state.running.as_ref().map(|progress| &progress.job);
-        space.pressure = space
-            .pressure
-            .map(|normal| state.extra_space.update(normal, running));
-        Ok(space)
+        decided.await?
     }
 
-    /// Logs changes that affect writes, and wakes the worker when space becomes short.
-    fn report_changes(&self, before: &Space, now: &Space) {
-        if now.is_urgent() && !before.is_urgent() {
-            self.wake.notify_one();
-        }
-        match (before.disk.low, now.disk.low) {
+    /// Returns the size and the state of the disk, and passes the state to the admission of writes. Blocking.
+    fn measure_disk(&self) -> Result<(u64, Disk), JobError> {
+        let before = self.write_controller.disk();
+        let is_full = self.store.log().disk_full().is_some();
+        let mut total_bytes = 0;
+        let free_bytes = || {
+            let space = self.store.disk_space()?;
+            total_bytes = space.total;
+            Ok::<_, JobError>(space.free)
+        };
+        let disk = self.store.disk_budget().measure(before, is_full, free_bytes)?;
+        self.write_controller.set_disk(disk);
+        match (before.low, disk.low) {
             (false, true) => tracing::warn!(
-                free_bytes = now.disk.free_bytes,
-                reserve_bytes = now.disk.reserve_bytes,
-                "disk almost full: rejecting puts until space is freed (gc is running)"
+                free_bytes = disk.free_bytes,
+                reserve_bytes = disk.reserve_bytes,
+                "disk almost full: rejecting puts until space is freed"
             ),
             (true, false) => {
                 tracing::info!(
-                    free_bytes = now.disk.free_bytes,
+                    free_bytes = disk.free_bytes,
                     "disk has free space again: accepting puts"
                 );
             }
             _ => {}
         }
-        let Some(pressure) = now.pressure.filter(|_| now.state() != before.state()) else {
-            return;
-        };
-        if now.state() >= SpaceState::Slow {
-            tracing::warn!(%pressure, "write stall")
-        } else {
-            tracing::info!(%pressure, "space pressure changed")
-        }
-    }
-}
-
-/// Returns the copy rate at which gc keeps up with `write_rate`, both in bytes per second.
-///
-/// It is close to 0 while there is little garbage, because a record that is rewritten later is more likely to
-/// be garbage by then. It rises to twice the write rate at the threshold where gc gets priority, so that this
-/// threshold is seldom reached.
-fn needed_rate(write_rate: u64, pressure: Option<Pressure>) -> u64 {
-    let Some(pressure) = pressure else { return 0 };
-    let garbage = pressure.file_bytes.saturating_sub(pressure.live_bytes);
-    let allowed = (pressure.urgent_bytes - pressure.live_bytes).max(1);
-    let share = (garbage as f64 / allowed as f64).min(1.0);
-    (write_rate as f64 * 2.0 * share * share) as u64
-}
-
-#[cfg(test)]
-mod tests {
-    use nezha_gc::plan::{Limits, Usage};
-
-    use super::*;
-
-    #[test]
-    fn needed_rate_rises_with_garbage() {
-        let needed = |file_bytes| {
-            let usage = Usage {
-                file_bytes,
-                live_bytes: 10 << 30,
-            };
-            needed_rate(1000, Some(pressure(&[], usage, &Limits::default())))
-        };
-        assert_eq!(needed(10 << 30), 0);
-        assert_eq!(needed((10 << 30) + (13 << 30) / 4), 500);
-        assert_eq!(needed(100 << 30), 2000);
-        assert_eq!(needed_rate(1000, None), 0);
+        Ok((total_bytes, disk))
     }
 
-    #[test]
-    fn mean_rate_converges() {
-        let mut rate = MeanRate::default();
-        for _ in 0..50 {
-            rate.record(1000, Duration::from_millis(500));
+    /// Returns the state, and the number of the store to which its segments belong. Blocking.
+    fn measure(
+        &self,
+        now: std::time::Instant,
+        log: policy::LogUsage,
+        disk: Disk,
+        request: Option<JobRequest>,
+    ) -> Result<(State, u64), StoreError> {
+        let stats = self.store.segment_stats(log.applied)?;
+        let applied = self.store.index().state();
+        let readers = self.store.reader_pins().list();
+        if stats.obsolete_bytes > 0 {
+            self.has_obsolete_files.notify_one();
         }
-        assert!((1990..=2000).contains(&rate.per_second()), "{rate:?}");
+        let mut worker = self.state();
+        let state = State {
+            now,
+            segments: stats.segments,
+            usage: stats.usage,
+            active_garbage_bytes: stats.active_garbage_bytes,
+            obsolete_bytes: stats.obsolete_bytes,
+            data_bytes: applied.live_bytes,
+            written_bytes: self.store.disk_budget().admitted_bytes(),
+            disk: disk.into(),
+            history: HistoryUsage {
+                bytes: applied.history.bytes(),
+                value_bytes: stats.history_value_bytes,
+                bytes_max: applied.history.bytes_max,
+                disks: worker.cluster_disks.clone(),
+            },
+            log,
+            readers,
+            worker: Worker {
+                is_paused: worker.paused,
+                has_failed: worker.has_failed,
+                request,
+                running: worker.running.as_ref().map(JobProgress::report),
+                finished: std::mem::take(&mut worker.finished),
+            },
+        };
+        Ok((state, stats.store))
+    }
+
+    fn execute(&self, decisions: Decisions) {
+        self.write_controller.set_pace(decisions.write_pace);
+        self.raft.set_purge_point(decisions.purge_point.index);
+        for reader in &decisions.revoked_readers {
+            self.store.reader_pins().revoke(*reader);
+        }
+        let before = self.decisions();
+        let needs_gc = |decisions: &Decisions| decisions.pressure.is_some_and(|now| now.needs_gc());
+        if needs_gc(&decisions) && !needs_gc(&before) {
+            self.wake.notify_one();
+        }
+        self.state().decisions = Arc::new(decisions);
     }
 }

@@ -1,27 +1,25 @@
 //! State of gc and of the files it manages, for `kvctl gc status`.
 
-use std::sync::atomic::Ordering;
-
 use nezha_api::v1::{GcDebt, GcJob, GcLevel, GcPin, GcSpace, GcStatusResponse, HistoryStatus};
 use nezha_gc::plan::{SegmentStat, debt};
-use nezha_gc::rate_limiter::UNBOUNDED;
+use nezha_gc::policy::{Decisions, LogHolder};
 use nezha_store::history::HistoryReader;
 use nezha_store::{PinnedBy, StoreError, StoreStats};
 
 use super::worker::{GcWorker, JobProgress};
-use crate::space::write_admission::{Space, WriteStalls};
 
 impl GcWorker {
     /// Returns the current state, without header and name. Blocking: may read the key ranges of sorted
     /// segments.
     pub fn status(&self) -> Result<GcStatusResponse, StoreError> {
-        let purgeable = self.purgeable();
+        let decisions = self.decisions();
+        let is_log_for_snapshot = matches!(decisions.purge_point.holder, Some(LogHolder::Snapshot(_)));
         let StoreStats {
             segments: stats,
             usage,
             history_value_bytes,
             ..
-        } = self.store.segment_stats(purgeable.index)?;
+        } = self.store.segment_stats(decisions.purge_point.index)?;
         let history = self.store.index().with_view(|view| {
             let state = view.state();
             HistoryReader::new(view).start_ms().map(|start_ms| HistoryStatus {
@@ -52,46 +50,31 @@ impl GcWorker {
             reason: match pinned.get(&stat.id) {
                 Some(PinnedBy::Snapshot) => "snapshot",
                 Some(PinnedBy::Reader) => "read",
+                None if stat.eligible => "read",
                 None if corrupt.contains(&stat.id) => "corruption",
-                None if stat.id.is_log() && purgeable.is_bounded_by_transfer => "snapshot",
+                None if stat.id.is_log() && is_log_for_snapshot => "snapshot",
                 None if stat.id.is_log() => "log",
                 None => "read",
             }
             .to_owned(),
         };
-        let pins = stats.iter().filter(|stat| !stat.eligible).map(pin).collect();
+        let is_pinned =
+            |stat: &&SegmentStat| !stat.eligible || decisions.waits_for_reader && stat.garbage_bytes() > 0;
+        let pins = stats.iter().filter(is_pinned).map(pin).collect();
         let debt = debt(&stats, usage, &self.settings.limits);
-        let rate = match self.rate.load(Ordering::Relaxed) {
-            UNBOUNDED => 0,
-            rate => rate,
-        };
-        let (space, write_stalls) = (
-            self.write_controller.current_space(),
-            self.write_controller.write_stalls(),
-        );
-        let (index_bytes, state) = (self.store.index_bytes()?, self.state());
-        let job = state.running.as_ref().map(
-            |JobProgress {
-                 job,
-                 bytes_copied,
-                 started,
-             }| GcJob {
-                reason: job.reason.to_string(),
-                inputs: job.inputs.len() as u64,
-                output_level: job.output_level.into(),
-                copy_bytes: job.copy_bytes,
-                copied_bytes: *bytes_copied,
-                elapsed_ms: u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX),
-                bytes_per_second: rate,
-            },
-        );
+        let index_bytes = self.store.index_bytes()?;
+        let state = self.state();
+        let job = state
+            .running
+            .as_ref()
+            .map(|progress| job_status(progress, decisions.pause_ratio));
         Ok(GcStatusResponse {
             header: None,
             name: String::new(),
             index_bytes,
-            automatic: self.settings.automatic,
+            automatic: self.settings.is_automatic,
             paused: state.paused,
-            requested: state.requested,
+            requested: state.is_requested(),
             levels: levels.into(),
             history: Some(history),
             file_bytes: usage.file_bytes,
@@ -102,7 +85,7 @@ impl GcWorker {
             bytes_copied: state.bytes_copied,
             files_deleted: state.files_deleted,
             last_error: state.last_error.clone().unwrap_or_default(),
-            space: Some(gc_space(space, write_stalls)),
+            space: Some(self.space_status(&decisions)),
             debt: Some(GcDebt {
                 l0_bytes: debt.l0_bytes,
                 l0_bytes_max: debt.l0_bytes_max,
@@ -111,17 +94,60 @@ impl GcWorker {
             }),
         })
     }
+
+    /// Returns why garbage grows although gc should free it.
+    pub fn warning(&self) -> Option<&'static str> {
+        let state = self.state();
+        if state.paused {
+            Some("gc is paused, and garbage grows until the disk is full: run `kvctl gc resume`")
+        } else if state.has_failed {
+            Some("gc fails, and garbage grows until the disk is full: see `kvctl gc status`")
+        } else {
+            None
+        }
+    }
+
+    fn space_status(&self, decisions: &Decisions) -> GcSpace {
+        let disk = self.write_controller.disk();
+        let write_stalls = self.write_controller.write_stalls();
+        let state = match decisions.write_pace {
+            Some(_) => "delayed",
+            None if decisions.is_urgent => "urgent",
+            None => "normal",
+        };
+        GcSpace {
+            state: state.to_owned(),
+            limit_bytes: decisions.pressure.map_or(0, |pressure| pressure.limit_bytes),
+            pinned_garbage_bytes: decisions.pinned_bytes,
+            disk_free_bytes: disk.free_bytes,
+            disk_reserve_bytes: disk.reserve_bytes,
+            disk_low: disk.low,
+            writes_delayed: write_stalls.delayed,
+            writes_rejected: write_stalls.rejected,
+        }
+    }
 }
 
-fn gc_space(space: Space, write_stalls: WriteStalls) -> GcSpace {
-    GcSpace {
-        state: space.state().to_string(),
-        limit_bytes: space.pressure.map_or(0, |pressure| pressure.bound_bytes),
-        pinned_garbage_bytes: space.pressure.map_or(0, |pressure| pressure.held_garbage_bytes),
-        disk_free_bytes: space.disk.free_bytes,
-        disk_reserve_bytes: space.disk.reserve_bytes,
-        disk_low: space.disk.low,
-        writes_delayed: write_stalls.delayed,
-        writes_rejected: write_stalls.rejected,
+fn job_status(progress: &JobProgress, pause_ratio: f64) -> GcJob {
+    let JobProgress {
+        job,
+        bytes_copied,
+        started,
+        ..
+    } = progress;
+    let seconds = progress.report().busy.as_secs_f64() * (1.0 + pause_ratio);
+    let is_limited = pause_ratio > 0.0 && seconds > 0.0;
+    GcJob {
+        reason: job.reason.to_string(),
+        inputs: job.inputs.len() as u64,
+        output_level: job.output_level.into(),
+        copy_bytes: job.copy_bytes,
+        copied_bytes: *bytes_copied,
+        elapsed_ms: u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX),
+        bytes_per_second: if is_limited {
+            (*bytes_copied as f64 / seconds) as u64
+        } else {
+            0
+        },
     }
 }

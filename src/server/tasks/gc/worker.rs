@@ -1,30 +1,25 @@
-//! The gc worker: plans jobs, runs them one at a time at a limited rate, and deletes obsolete files.
+//! The gc worker: runs the jobs of the policy one at a time, and deletes obsolete files.
 //!
 //! A log segment can be deleted only after Raft has purged it. Before a job rewrites log segments, the worker
-//! therefore builds a snapshot (metadata only) and purges the log up to the end of the inputs. It never
-//! purges beyond [`RaftHandle::purgeable`], so that a lagging follower still finds its entries.
-//!
-//! There are three tasks. `run` plans and runs jobs, each on its own thread with low priority.
-//! `monitor_space` measures space and foreground latency several times a second, for the [`WriteController`]
-//! and for the rate of the running job. `monitor_followers` requests the free space of the followers.
+//! therefore builds a snapshot (metadata only) and purges the log up to the end of the inputs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use nezha_gc::plan::{ExtraSpace, GcJob, GcReason, Limits, SpaceState, plan, plan_full};
+use nezha_gc::plan::{GcJob, GcReason};
+use nezha_gc::policy::{
+    ClusterDisks, Decisions, JobReport, JobRequest, ManualRun, SEALED_GARBAGE_MIN, Settings,
+};
 use nezha_vlog::SegmentId;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use super::blocking_rate_limiter::BlockingRateLimiter;
 use super::reclaim::Passes;
 use crate::platform::{Mutex, MutexGuard};
 use crate::space::write_admission::WriteController;
-use nezha_gc::rate_limiter::UNBOUNDED;
-use nezha_raft::{AdminError, Purgeable, RaftHandle};
+use nezha_raft::{AdminError, RaftHandle};
 use nezha_store::gc::{GcStep, RewriteStats, rewrite};
 use nezha_store::{Store, StoreError};
 
@@ -37,20 +32,10 @@ const ROTATED_BYTES_MIN: u64 = 4 << 20;
 /// Maximum time that a requested run waits until it can include this segment.
 /// A continuous backup releases the log within 5 s.
 pub(super) const ROTATION_TIMEOUT: Duration = Duration::from_secs(6);
-/// Niceness of the threads that copy: foreground threads get the processor first.
-const NICENESS: i32 = 10;
-
-/// Settings of the gc worker.
-#[derive(Debug, Clone, Default)]
-pub struct GcSettings {
-    /// Jobs start automatically when a limit is exceeded. If false, jobs start only after
-    /// [`GcWorker::run_now`], and there is no space limit.
-    pub automatic: bool,
-    /// Log kept for a lagging member, in bytes; less while space is short.
-    pub lagging_log_bytes_max: u64,
-    /// Limits that start a job and bound its size.
-    pub limits: Limits,
-}
+/// Longest part of a purge that counts as the work of its job.
+const PURGE_WORK_MAX: Duration = Duration::from_secs(1);
+/// A job works for this time between two pauses, and checks the decisions as often during a pause.
+const SLICE: Duration = Duration::from_millis(10);
 
 /// Why a job failed.
 #[derive(Debug, thiserror::Error)]
@@ -77,14 +62,15 @@ pub(super) enum JobError {
 pub struct GcWorker {
     pub(super) store: Arc<Store>,
     pub(super) raft: RaftHandle,
-    pub(super) settings: GcSettings,
+    pub(super) settings: Settings,
     pub(super) write_controller: Arc<WriteController>,
-    /// Rate limit of the running job in bytes per second, set by the [`super::rate_controller`].
-    pub(super) rate: AtomicU64,
     state: Mutex<WorkerState>,
     pub(super) wake: Notify,
-    /// Held from the planning of a job to its end, and while files are deleted. It is fair, so the jobs
-    /// of [`GcWorker::reclaim`] alternate with the others.
+    pub(super) has_obsolete_files: Notify,
+    /// Held from a measurement to the execution of its decisions.
+    pub(super) decision_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Held from the planning of a job to its end. It is fair, so the jobs of
+    /// [`GcWorker::reclaim`] alternate with the others.
     pub(super) job_lock: tokio::sync::Mutex<()>,
     pub(super) passes: Passes,
 }
@@ -93,13 +79,16 @@ pub struct GcWorker {
 #[derive(Debug, Default)]
 pub(super) struct WorkerState {
     pub(super) paused: bool,
-    pub(super) requested: bool,
-    /// The requested run has not sealed the active log segment yet.
-    must_rotate: bool,
-    /// The requested run has had its full job. Otherwise, writes during each full job could cause the next.
-    full_job_started: bool,
+    /// A client has requested a run that has not started yet.
+    has_new_request: bool,
+    run: Option<ManualRun>,
     pub(super) running: Option<JobProgress>,
-    pub(super) extra_space: ExtraSpace,
+    /// The jobs that have finished since the last decision.
+    pub(super) finished: Vec<JobReport>,
+    /// The last job has failed.
+    pub(super) has_failed: bool,
+    pub(super) cluster_disks: Option<ClusterDisks>,
+    pub(super) decisions: Arc<Decisions>,
     pub(super) jobs_finished: u64,
     pub(super) bytes_copied: u64,
     pub(super) files_deleted: u64,
@@ -109,11 +98,38 @@ pub(super) struct WorkerState {
     pub(super) files_repaired: u64,
 }
 
+impl WorkerState {
+    /// Whether a requested run has not ended yet.
+    pub(super) fn is_requested(&self) -> bool {
+        self.has_new_request || self.run.is_some()
+    }
+}
+
+pub(super) struct PlannedJob {
+    pub(super) job: GcJob,
+    /// Number of the store to which the inputs belong.
+    pub(super) store_number: u64,
+}
+
 #[derive(Debug)]
 pub(super) struct JobProgress {
     pub(super) job: GcJob,
     pub(super) bytes_copied: u64,
     pub(super) started: Instant,
+    /// Time in which the job has not worked.
+    pauses: Duration,
+}
+
+impl JobProgress {
+    pub(super) fn report(&self) -> JobReport {
+        JobReport {
+            reason: self.job.reason,
+            copy_bytes: self.job.copy_bytes,
+            freed_bytes: self.job.freed_bytes,
+            copied_bytes: self.bytes_copied,
+            busy: self.started.elapsed().saturating_sub(self.pauses),
+        }
+    }
 }
 
 impl GcWorker {
@@ -122,16 +138,17 @@ impl GcWorker {
         store: Arc<Store>,
         raft: RaftHandle,
         write_controller: Arc<WriteController>,
-        settings: GcSettings,
+        settings: Settings,
     ) -> Arc<GcWorker> {
         Arc::new(GcWorker {
             store,
             raft,
             settings,
             write_controller,
-            rate: AtomicU64::new(UNBOUNDED),
             state: Mutex::default(),
             wake: Notify::new(),
+            has_obsolete_files: Notify::new(),
+            decision_lock: Arc::default(),
             job_lock: tokio::sync::Mutex::default(),
             passes: Passes::default(),
         })
@@ -142,14 +159,10 @@ impl GcWorker {
         &self.write_controller
     }
 
-    /// Requests jobs until no limit of [`Limits::manual`] is exceeded. Returns immediately.
+    /// Requests a [`ManualRun`] over the present segments. Returns immediately.
     pub fn run_now(&self) {
         let mut state = self.state();
-        if !state.requested {
-            state.full_job_started = false;
-        }
-        state.requested = true;
-        state.must_rotate = true;
+        state.has_new_request = true;
         state.last_error = None;
         drop(state);
         self.wake.notify_one();
@@ -166,32 +179,14 @@ impl GcWorker {
         self.wake.notify_one();
     }
 
+    /// Runs until the runtime ends.
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
             let _ = tokio::time::timeout(PLAN_INTERVAL, self.wake.notified()).await;
             loop {
-                let job_lock = self.job_lock.lock().await;
-                self.delete_obsolete_files().await;
-                self.repair_segments().await;
-                if self.job_limits().is_some() && std::mem::take(&mut self.state().must_rotate) {
-                    // Gc continues if the log waits for space, or if a member lags.
-                    let _ = tokio::time::timeout(ROTATION_TIMEOUT, self.rotate_log()).await;
-                }
-                let Some(limits) = self.job_limits() else { break };
-                match self.run_next_job(limits).await {
-                    Ok(true) => {
-                        // The caller of a requested run reads its errors at the end.
-                        let mut state = self.state();
-                        if !state.requested {
-                            state.last_error = None;
-                        }
-                    }
-                    Ok(false) => {
-                        // A request may have arrived during the planning.
-                        let mut state = self.state();
-                        state.requested = state.must_rotate;
-                        break;
-                    }
+                match self.run_next_jobs().await {
+                    Ok(true) => {}
+                    Ok(false) => break,
                     // The planner excludes the corrupt segment from now on, so there is no reason to wait.
                     Err(JobError::Store(error)) if self.store.marks().is_quarantined(&error) => {
                         tracing::warn!(%error, "gc job stopped at a corrupt segment, continuing with other \
@@ -203,22 +198,83 @@ impl GcWorker {
                     Err(error) => {
                         tracing::error!(%error, "gc job failed; its input segments are kept");
                         self.set_failed(&error);
-                        drop(job_lock);
                         tokio::time::sleep(RETRY_DELAY).await;
                         break;
                     }
                 }
             }
             // After the jobs: it may wait for a replication, and most jobs purge the log themselves.
-            if let Err(error) = self.purge_long_log().await {
+            let decisions = self.decisions();
+            if decisions.purges_log
+                && let Err(error) = self.raft.purge(decisions.purge_point.index).await
+            {
                 tracing::warn!(%error, "cannot purge the Raft log, retrying");
             }
         }
     }
 
+    /// Runs the repairs that are due, one job of the requested run, and one automatic job. Returns false if
+    /// there was no job.
+    async fn run_next_jobs(self: &Arc<Self>) -> Result<bool, JobError> {
+        let _job_lock = self.job_lock.lock().await;
+        self.delete_obsolete_files().await;
+        self.repair_segments().await;
+        if self.state().paused {
+            return Ok(false);
+        }
+        if self.decisions().seals_log && !self.write_controller.disk().full {
+            let _ = tokio::time::timeout(ROTATION_TIMEOUT, self.seal_log(SEALED_GARBAGE_MIN)).await;
+        }
+        self.start_requested_run().await;
+        let run = self.state().run.clone();
+        let has_requested_job = match run {
+            Some(run) => self.run_next_job(JobRequest::ManualRun(run)).await?,
+            None => false,
+        };
+        if !has_requested_job && !self.decisions().is_job_postponed {
+            self.state().run = None;
+        }
+        let has_automatic_job = self.run_next_job(JobRequest::Automatic).await?;
+        let mut state = self.state();
+        state.has_failed = false;
+        // The caller of a requested run reads its errors at the end.
+        if has_automatic_job && !state.is_requested() {
+            state.last_error = None;
+        }
+        Ok(has_requested_job || has_automatic_job)
+    }
+
+    async fn start_requested_run(self: &Arc<Self>) {
+        {
+            let mut state = self.state();
+            if !std::mem::take(&mut state.has_new_request) {
+                return;
+            }
+            state.run.get_or_insert_default();
+        }
+        // Gc continues if the log waits for space, or if a member lags.
+        let _ = tokio::time::timeout(ROTATION_TIMEOUT, self.rotate_log()).await;
+        let segments = self.sealed_segments();
+        self.state().run.get_or_insert_default().extend(segments);
+    }
+
+    /// Returns all segments except the active one of the log.
+    pub(super) fn sealed_segments(&self) -> BTreeSet<SegmentId> {
+        let values = self.store.super_version().values().segments();
+        let mut segments = BTreeSet::from_iter(values.iter().map(|segment| segment.summary().id));
+        let sealed = self
+            .store
+            .log()
+            .segments()
+            .into_iter()
+            .filter(|segment| segment.sealed);
+        segments.extend(sealed.map(|segment| segment.id));
+        segments
+    }
+
     /// Seals the active log segment, and waits until Raft may purge it. The run then includes it.
-    async fn rotate_log(&self) {
-        if self.write_controller.space().disk.is_short() {
+    async fn rotate_log(self: &Arc<Self>) {
+        if self.write_controller.disk().full {
             return;
         }
         let log = self.store.log();
@@ -240,84 +296,61 @@ impl GcWorker {
         let _ = rotated.await;
     }
 
-    pub(super) async fn wait_purgeable(&self, index: Option<u64>) {
-        while index.is_some_and(|index| self.purgeable().index < index) {
+    /// Waits until the purge point has reached the log index `index`.
+    pub(super) async fn wait_purgeable(self: &Arc<Self>, index: Option<u64>) {
+        let Some(index) = index else { return };
+        while self.decide(None).await.is_err() || self.decisions().purge_point.index < index {
             tokio::time::sleep(ROTATION_TIMEOUT / 100).await;
         }
     }
 
     fn set_failed(&self, error: &JobError) {
         let mut state = self.state();
-        state.requested = false;
-        state.must_rotate = false;
+        state.has_new_request = false;
+        state.run = None;
+        state.has_failed = true;
         state.last_error = Some(error.to_string());
     }
 
-    /// Returns the function that adapts the limits for the next job; `None` if no job may start.
-    fn job_limits(&self) -> Option<fn(&Limits) -> Limits> {
-        let state = self.state();
-        match (state.paused, state.requested, self.settings.automatic) {
-            (true, _, _) | (false, false, false) => None,
-            (false, _, _) if self.write_controller.space().disk.is_short() => Some(Limits::disk_almost_full),
-            (false, true, _) => Some(Limits::manual),
-            (false, false, true) => Some(Limits::clone),
-        }
-    }
-
-    /// Plans and runs one job. Returns false if no limit is exceeded.
-    async fn run_next_job(self: &Arc<Self>, adapt: fn(&Limits) -> Limits) -> Result<bool, JobError> {
-        let limits = self.settings.limits.clone();
-        let disk = self.write_controller.space().disk;
-        let may_be_full = {
-            let state = self.state();
-            state.requested && !state.full_job_started && !disk.is_short()
-        };
-        let purgeable = self.purgeable().index;
-        let store = self.store.clone();
-        let executor = store.executor().clone();
-        let planned = executor.spawn_blocking(move || -> Result<Option<(GcJob, u64)>, StoreError> {
-            let stats = store.segment_stats(purgeable)?;
-            let limits = adapt(&stats.reserve_history(&limits));
-            // Not `disk.available_bytes()`, which is unlimited before the first measurement.
-            let (_, available_bytes) = *store.measured_disk.lock();
-            // The leader shortens a history whose limit exceeds a quarter of the free space.
-            let available_bytes = available_bytes.saturating_sub(stats.history_bytes_max.saturating_mul(4));
-            let full = may_be_full.then(|| plan_full(&stats.segments, stats.usage, &limits, available_bytes));
-            let job = full
-                .flatten()
-                .or_else(|| plan(&stats.segments, stats.usage, &limits));
-            Ok(job.map(|job| (job, stats.store)))
-        });
-        let Some((job, store_number)) = planned.await?? else {
+    /// Runs the job that the policy chooses. Returns false if there is none.
+    async fn run_next_job(self: &Arc<Self>, request: JobRequest) -> Result<bool, JobError> {
+        let Some(planned) = self.decide(Some(request)).await? else {
             return Ok(false);
         };
-        self.run_and_report(job, store_number).await.map(|_| true)
+        self.run_and_report(planned).await?;
+        self.delete_obsolete_files().await;
+        Ok(true)
     }
 
     /// Runs a job, and shows it in the status and in the log.
     pub(super) async fn run_and_report(
         self: &Arc<Self>,
-        job: GcJob,
-        store_number: u64,
+        planned: PlannedJob,
     ) -> Result<RewriteStats, JobError> {
+        let before = self.sealed_segments();
         self.state().running = Some(JobProgress {
-            job: job.clone(),
+            job: planned.job.clone(),
             bytes_copied: 0,
             started: Instant::now(),
+            pauses: Duration::ZERO,
         });
-        // After `running` is set: otherwise a measurement could lower the limit again.
-        self.state().extra_space.start_job(&job);
-        self.state().full_job_started |= job.reason == GcReason::Full;
-        let result = self.run_job(job, store_number).await;
-        let progress = self.state().running.take();
-        let stats = result?;
+        let result = self.run_job(planned).await;
+        let outputs = &self.sealed_segments() - &before;
+
         let mut state = self.state();
-        state.jobs_finished += u64::from(stats.finished);
+        let progress = state.running.take().expect("only one job runs at a time");
+        if let Some(run) = &mut state.run {
+            run.record_job(&progress.job, outputs.into_iter().filter(|id| !id.is_log()));
+        }
+        let stats = result?;
+        if stats.finished {
+            state.jobs_finished += 1;
+            state.finished.push(progress.report());
+        }
         drop(state);
+        let JobProgress { job, started, .. } = progress;
         // The repair of a lost record is repeated without any result.
-        if let Some(JobProgress { job, started, .. }) = progress
-            && (job.reason != GcReason::Repair || stats != RewriteStats::default())
-        {
+        if job.reason != GcReason::Repair || stats != RewriteStats::default() {
             tracing::info!(
                 reason = %job.reason,
                 inputs = job.inputs.len(),
@@ -333,7 +366,8 @@ impl GcWorker {
         Ok(stats)
     }
 
-    async fn run_job(self: &Arc<Self>, job: GcJob, store_number: u64) -> Result<RewriteStats, JobError> {
+    async fn run_job(self: &Arc<Self>, planned: PlannedJob) -> Result<RewriteStats, JobError> {
+        let PlannedJob { job, store_number } = planned;
         let inputs: BTreeSet<SegmentId> = job.inputs.iter().copied().collect();
         let segments = self.store.log().segments();
         let last = segments
@@ -342,7 +376,10 @@ impl GcWorker {
             .filter_map(|segment| segment.last)
             .max();
         if let Some(last) = last.filter(|last| self.store.log().purged().is_none_or(|at| at.index < *last)) {
+            let started = Instant::now();
             self.raft.purge(last).await?;
+            // A long purge has waited for a slow follower, which must not lower the pace of writers.
+            self.record_pause(started.elapsed().saturating_sub(PURGE_WORK_MAX));
         }
         let (worker, runtime) = (self.clone(), tokio::runtime::Handle::current());
         self.on_gc_thread(move || match job.reason {
@@ -352,17 +389,13 @@ impl GcWorker {
         .await
     }
 
-    /// Runs `work` on a thread with low priority.
+    /// Runs `work` on its own thread. A stop of the node may wait for the thread pool.
     pub(super) async fn on_gc_thread<T: Send + 'static, E: Into<JobError> + Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, E> + Send + 'static,
     ) -> Result<T, JobError> {
         let (sender, receiver) = oneshot::channel();
-        // One thread per job: a thread cannot lower its niceness again, so the thread pool must not run jobs.
         self.store.executor().spawn_thread("gc", move || {
-            if let Err(error) = rustix::process::setpriority_process(None, NICENESS) {
-                tracing::debug!(%error, "cannot lower the priority of the gc thread");
-            }
             // The receiver is dropped only when the process ends.
             let _ = sender.send(work());
         })?;
@@ -372,40 +405,47 @@ impl GcWorker {
     /// Rewrites the inputs of a job at the current rate limit, which applies to the search and to the copies.
     /// Blocking.
     fn rewrite(&self, job: &GcJob, store_number: u64) -> Result<RewriteStats, StoreError> {
-        let mut rate_limiter = BlockingRateLimiter::new();
-        let rate = || self.rate.load(Ordering::Relaxed);
+        let mut slice_start = Instant::now();
         rewrite(&self.store, job, store_number, &mut |step| {
-            let (bytes, copied) = match step {
-                GcStep::Search(bytes) => (bytes, 0),
-                GcStep::Copy(bytes) => (bytes, bytes),
-            };
-            let sleep = |time| self.store.executor().sleep(time);
             self.store.executor().yield_now();
-            rate_limiter.acquire(bytes, rate, || self.state().paused, sleep);
-            if self.has_new_corruption() {
-                // The requested run continues after the repair.
-                self.state().full_job_started &= job.reason != GcReason::Full;
+            if slice_start.elapsed() >= SLICE {
+                self.pause_after(slice_start.elapsed());
+                slice_start = Instant::now();
+            }
+            if self.has_new_corruption() || self.decisions().stops_full_job && job.reason == GcReason::Full {
                 return ControlFlow::Break(());
             }
-            if job.reason == GcReason::Full && self.needs_space() {
-                return ControlFlow::Break(());
-            }
-            self.record_copied(copied)
+            self.record_step(step)
         })
     }
 
-    /// Whether the disk is almost full or writes are delayed. A full job then stops, because it frees nothing
-    /// before its end.
-    pub(super) fn needs_space(&self) -> bool {
-        let space = self.write_controller.space();
-        space.disk.is_short()
-            || space
-                .pressure
-                .is_some_and(|pressure| pressure.state >= SpaceState::Slow)
+    /// Sleeps as long as the rate limit requires after `work`. Blocking.
+    fn pause_after(&self, work: Duration) {
+        let mut slept = Duration::ZERO;
+        while !self.state().paused {
+            let pause = work.mul_f64(self.decisions().pause_ratio);
+            let next = pause.saturating_sub(slept).min(SLICE);
+            if next.is_zero() {
+                break;
+            }
+            self.store.executor().sleep(next);
+            slept += next;
+        }
+        self.record_pause(slept);
+    }
+
+    fn record_pause(&self, pause: Duration) {
+        if let Some(progress) = &mut self.state().running {
+            progress.pauses += pause;
+        }
     }
 
     /// Adds to the progress of the running job. Breaks if gc was paused.
-    pub(super) fn record_copied(&self, bytes: u64) -> ControlFlow<()> {
+    pub(super) fn record_step(&self, step: GcStep) -> ControlFlow<()> {
+        let bytes = match step {
+            GcStep::Search(_) => 0,
+            GcStep::Copy(bytes) => bytes,
+        };
         let mut state = self.state();
         state.bytes_copied += bytes;
         if let Some(progress) = &mut state.running {
@@ -418,62 +458,12 @@ impl GcWorker {
         }
     }
 
-    /// Returns the log index up to which the log may be purged.
-    ///
-    /// While space is short, the node keeps less log for a lagging member: a quarter of the allowed garbage,
-    /// and on an almost full disk at most the disk reserve. Sending a snapshot costs less than rejecting
-    /// writes.
-    pub(super) fn purgeable(&self) -> Purgeable {
-        let space = self.write_controller.space();
-        let mut lagging_bytes_max = self.settings.lagging_log_bytes_max;
-        if space.is_urgent() {
-            lagging_bytes_max = lagging_bytes_max.min(
-                space
-                    .pressure
-                    .map_or(u64::MAX, |pressure| pressure.allowed_bytes() / 4),
-            );
+    /// Deletes files as soon as their readers have ended, also during a job. Runs until the runtime ends.
+    pub(crate) async fn delete_released_files(self: Arc<Self>) {
+        loop {
+            self.has_obsolete_files.notified().await;
+            self.delete_obsolete_files().await;
         }
-        // Without writes, the lag of a member would never exceed the limit.
-        if space.state() == SpaceState::Refuse {
-            lagging_bytes_max = 0;
-        }
-        if space.disk.is_short() {
-            lagging_bytes_max = lagging_bytes_max.min(space.disk.reserve_bytes);
-        }
-        let mut purgeable = self.raft.purgeable(lagging_bytes_max);
-        // The log that a backup needs is purged before space is short, so that it never delays a write.
-        let garbage_max = space
-            .pressure
-            .map_or(u64::MAX, |pressure| pressure.allowed_bytes() / 2);
-        let backup_bytes_max = lagging_bytes_max
-            .min(garbage_max)
-            .min(space.disk.available_bytes());
-        let log = self.store.log();
-        for index in self.store.backup_log_indices() {
-            let is_complete = log.purged().is_none_or(|purged| purged.index <= index);
-            if is_complete && log.bytes_since(index) <= backup_bytes_max {
-                purgeable.index = purgeable.index.min(index);
-            }
-        }
-        purgeable
-    }
-
-    /// Purges the Raft log if it is longer than the log that is kept for a lagging member. A new member then
-    /// receives a snapshot, and not all writes since the first one.
-    ///
-    /// Jobs also purge the log, but a store without scans and garbage needs no job.
-    async fn purge_long_log(&self) -> Result<(), AdminError> {
-        if !self.settings.automatic || self.state().paused {
-            return Ok(());
-        }
-        let log = self.store.log();
-        let purgeable = self.purgeable().index;
-        let purged = log.purged().map_or(0, |at| at.index);
-        let bytes = log.bytes_since(purged).saturating_sub(log.bytes_since(purgeable));
-        if bytes > self.settings.lagging_log_bytes_max {
-            self.raft.purge(purgeable).await?;
-        }
-        Ok(())
     }
 
     pub(super) async fn delete_obsolete_files(&self) {

@@ -57,6 +57,6 @@ impl Hub {
             old,
             new: Some(new),
         };
-        self.publish(vec![change], &EventFiles::of(&super_version), revision);
+        self.publish(vec![change].into(), &EventFiles::of(&super_version), revision);
     }
 }

@@ -1,13 +1,13 @@
-//! Manual compaction. RocksDB compacts only after writes, so an idle index keeps its deleted rows.
+//! Compacts the whole index on request.
 
-use rocksdb::{BottommostLevelCompaction, CompactOptions, Range};
+use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile, Range};
 
 use super::RocksIndex;
 use super::errors::engine_error;
 use crate::index::{Index, IndexError, format};
 
-/// Size of the smallest index that is compacted, in bytes.
-const BYTES_MIN: u64 = 1 << 20;
+/// Size of the smallest range that is compacted to free space, in bytes.
+pub(super) const BYTES_MIN: u64 = 1 << 20;
 
 impl RocksIndex {
     /// Implements [`Index::compact`].
@@ -27,13 +27,15 @@ impl RocksIndex {
         Ok(())
     }
 
+    pub(super) fn table_files(&self) -> Result<Vec<LiveFile>, IndexError> {
+        let files = self.db.live_files();
+        files.map_err(|e| engine_error("measure", &self.dir, &e))
+    }
+
     /// Returns the bytes of the table files, and about the most that a compaction frees.
     fn estimate_garbage(&self) -> Result<(u64, u64), IndexError> {
-        let files = self
-            .db
-            .live_files()
-            .map_err(|e| engine_error("measure", &self.dir, &e))?;
-        let bottom = files.iter().map(|file| file.level).fold(1, i32::max);
+        let files = self.table_files()?;
+        let bottom = bottom_level(&files);
         let (mut bytes, mut rows, mut upper_rows) = (0, 0, 0);
         for file in &files {
             bytes += file.size as u64;
@@ -55,4 +57,9 @@ impl RocksIndex {
         let dropped_bytes = self.db.get_approximate_sizes(&[Range::new(&start, &end)])[0];
         Ok((bytes, bytes / rows.max(1) * upper_rows + dropped_bytes))
     }
+}
+
+/// Returns the level with the oldest rows. It is never level 0, whose files overlap.
+pub(super) fn bottom_level(files: &[LiveFile]) -> i32 {
+    files.iter().map(|file| file.level).fold(1, i32::max)
 }

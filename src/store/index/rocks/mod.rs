@@ -6,6 +6,8 @@
 
 mod compaction;
 mod errors;
+mod garbage;
+mod ingest;
 pub(super) mod options;
 mod verify;
 mod view;
@@ -21,9 +23,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use nezha_vlog::{LogId, SegmentId};
 use parking_lot::{Mutex, MutexGuard};
-use rocksdb::{
-    ColumnFamilyDescriptor, DB, ErrorKind, FlushOptions, IteratorMode, ReadOptions, ReadTier, WriteBatch,
-};
+use rocksdb::{ColumnFamilyDescriptor, DB, ErrorKind, FlushOptions, IteratorMode, ReadOptions, ReadTier};
 
 use super::format::{self, DecodeError};
 use super::live_bytes::LiveBytes;
@@ -34,6 +34,7 @@ use super::{
 
 use crate::index::feature_level;
 use errors::{decode_error, engine_error};
+use garbage::Garbage;
 use view::{RocksView, decode_entry};
 
 const FAMILY: &str = "default";
@@ -48,6 +49,8 @@ const FLUSH_MARGIN_BYTES: u64 = 1 << 20;
 pub struct RocksIndex {
     db: DB,
     dir: PathBuf,
+    options: rocksdb::Options,
+    garbage: Garbage,
     inner: Mutex<CachedState>,
     /// Reads only from memory.
     in_memory: ReadOptions,
@@ -101,11 +104,10 @@ impl RocksIndex {
         let db =
             DB::open_cf_descriptors(&options, dir, [family]).map_err(|e| engine_error("open", dir, &e))?;
         let content = check_format(&db, dir)?;
-        let index = RocksIndex::load(db, dir, flush_bytes)?;
+        let index = RocksIndex::load(db, dir, options, flush_bytes)?;
+        index.remove_staged_file()?;
         if content == Content::Empty {
-            let mut batch = WriteBatch::default();
-            batch.put(format::KEY_FORMAT, format::encode_format());
-            index.write("create", batch, true)?;
+            index.write_format()?;
         }
         Ok(index)
     }
@@ -118,10 +120,15 @@ impl RocksIndex {
         let db = DB::open_cf_descriptors_read_only(&options, dir, [family], false)
             .map_err(|e| engine_error("open", dir, &e))?;
         check_format(&db, dir)?;
-        RocksIndex::load(db, dir, flush_bytes)
+        RocksIndex::load(db, dir, options, flush_bytes)
     }
 
-    fn load(db: DB, dir: &Path, flush_bytes: u64) -> Result<RocksIndex, IndexError> {
+    fn load(
+        db: DB,
+        dir: &Path,
+        options: rocksdb::Options,
+        flush_bytes: u64,
+    ) -> Result<RocksIndex, IndexError> {
         let dir = dir.to_path_buf();
         let state = read_state(&dir, |key| db.get(key))?;
         feature_level::check("the data directory", state.feature_level)?;
@@ -141,6 +148,8 @@ impl RocksIndex {
         in_memory.set_read_tier(ReadTier::BlockCache);
         Ok(RocksIndex {
             db,
+            options,
+            garbage: Garbage::new(&state),
             in_memory,
             flush_bytes,
             unchecked_bytes: AtomicU64::new(0),
@@ -179,13 +188,8 @@ impl RocksIndex {
     /// and a second flush that was requested in the meantime prevents it from resuming when there is space
     /// again.
     fn check_flush_space(&self) -> Result<(), IndexError> {
-        let stat = rustix::fs::statvfs(&self.dir).map_err(|error| IndexError::Engine {
-            op: "flush",
-            dir: self.dir.clone(),
-            detail: format!("cannot get the free space: {error}"),
-        })?;
         let needed = self.memtable_bytes()? + FLUSH_MARGIN_BYTES;
-        let free = stat.f_bavail.saturating_mul(stat.f_frsize);
+        let free = self.free_bytes()?;
         if free < needed {
             let dir = self.dir.clone();
             Err(IndexError::DiskFull { dir, free, needed })
@@ -194,9 +198,27 @@ impl RocksIndex {
         }
     }
 
+    /// Whether a flush and new table files of `bytes` leave half of the free space to other writers.
+    fn has_space_for(&self, bytes: u64) -> Result<bool, IndexError> {
+        Ok(bytes + self.memtable_bytes()? + FLUSH_MARGIN_BYTES <= self.free_bytes()? / 2)
+    }
+
+    fn free_bytes(&self) -> Result<u64, IndexError> {
+        let stat = rustix::fs::statvfs(&self.dir).map_err(|error| IndexError::Engine {
+            op: "flush",
+            dir: self.dir.clone(),
+            detail: format!("cannot get the free space: {error}"),
+        })?;
+        Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
+    }
+
     fn memtable_bytes(&self) -> Result<u64, IndexError> {
-        let bytes = self.db.property_int_value("rocksdb.cur-size-all-mem-tables");
-        Ok(bytes
+        self.property("rocksdb.cur-size-all-mem-tables")
+    }
+
+    fn property(&self, name: &str) -> Result<u64, IndexError> {
+        let value = self.db.property_int_value(name);
+        Ok(value
             .map_err(|e| engine_error("measure", &self.dir, &e))?
             .unwrap_or(0))
     }
@@ -313,7 +335,7 @@ impl Index for RocksIndex {
 
     fn cache_stats(&self) -> CacheStats {
         // Fails only for an unknown property.
-        let property = |name| self.db.property_int_value(name).ok().flatten().unwrap_or(0);
+        let property = |name| self.property(name).unwrap_or(0);
         CacheStats {
             capacity_bytes: property("rocksdb.block-cache-capacity"),
             used_bytes: property("rocksdb.block-cache-usage"),
@@ -368,6 +390,10 @@ impl Index for RocksIndex {
         self.compact_files(bytes_max)
     }
 
+    fn compact_deleted(&self) -> Result<(), IndexError> {
+        self.compact_garbage()
+    }
+
     fn commit(&self, set: WriteSet) -> Result<(), IndexError> {
         self.write_set(set, true)
     }
@@ -377,6 +403,7 @@ impl Index for RocksIndex {
         let state = read_state(&self.dir, |key| rocks_snapshot.get(key))?;
         Ok(Box::new(RocksView {
             db: &self.db,
+            skips: &self.garbage.skips,
             dir: &self.dir,
             history_rows: Mutex::default(),
             rocks_snapshot,
@@ -444,60 +471,4 @@ fn read_state(
     let state = read(format::KEY_STATE).map_err(|e| engine_error("read state", dir, &e))?;
     let membership = read(format::KEY_MEMBERSHIP).map_err(|e| engine_error("read state", dir, &e))?;
     format::decode_state(state.as_deref(), membership.as_deref()).map_err(|e| decode_error(dir, e))
-}
-
-#[cfg(test)]
-mod tests {
-    use std::ops::ControlFlow;
-
-    use super::view::LONG_SCAN_ROWS;
-    use super::*;
-    use crate::index::{ScanItem, ScanRange, ValueLocation};
-
-    #[test]
-    fn long_scan_visits_each_row_once_and_in_order() {
-        let dir = tempfile::tempdir().unwrap();
-        let index = RocksIndex::open(dir.path(), &RocksOptions::default()).unwrap();
-        let keys: Vec<Bytes> = (0..2 * LONG_SCAN_ROWS + 1)
-            .map(|number| Bytes::from(format!("{number:09}")))
-            .collect();
-        let entry = IndexEntry {
-            location: ValueLocation::Inline(Bytes::from_static(b"value")),
-            create_revision: 1,
-            mod_revision: 1,
-            version: 1,
-            lease: 0,
-            log_index: 1,
-        };
-        let set = WriteSet {
-            entries: keys
-                .iter()
-                .map(|key| (key.clone(), Some(entry.clone())))
-                .collect(),
-            ..WriteSet::default()
-        };
-        index.commit(set).unwrap();
-        // From the memtable, then from a table file.
-        for _ in 0..2 {
-            for reverse in [false, true] {
-                let mut seen = Vec::new();
-                let mut visit = |item| {
-                    if let ScanItem::Row { key, .. } = item {
-                        seen.push(key);
-                    }
-                    ControlFlow::Continue(())
-                };
-                let all = ScanRange {
-                    reverse,
-                    ..ScanRange::all()
-                };
-                index.scan(&all, &mut visit).unwrap();
-                if reverse {
-                    seen.reverse();
-                }
-                assert!(seen == keys, "reverse: {reverse}, {} rows", seen.len());
-            }
-            index.flush().unwrap();
-        }
-    }
 }

@@ -5,6 +5,10 @@ use rocksdb::{
     LruCacheOptions, Options,
 };
 
+/// Number of tombstones, among twice as many consecutive rows, at which RocksDB compacts a table file. A scan
+/// skips them in about 0.2 ms.
+pub(super) const DENSE_TOMBSTONES: usize = 512;
+
 /// Settings of the RocksDB index.
 ///
 /// Memory: at most `write_buffer_bytes * write_buffers + block_cache_bytes`, or more if the index and filter
@@ -95,6 +99,7 @@ impl RocksOptions {
         options.set_target_file_size_base(self.table_bytes);
         options.set_max_bytes_for_level_base(4 * self.table_bytes);
         options.set_level_compaction_dynamic_level_bytes(true);
+        options.add_compact_on_deletion_collector_factory(2 * DENSE_TOMBSTONES, DENSE_TOMBSTONES, 0.0);
         // Explicit flushes create many small files in level 0. Compaction keeps up, because entries are small
         // compared with the values, whose fsync limits the write rate. The triggers only have to tolerate
         // bursts.

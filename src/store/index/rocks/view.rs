@@ -2,10 +2,11 @@
 
 use std::ops::{Bound, ControlFlow};
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rocksdb::{DB, DBRawIterator, ReadOptions};
+use rocksdb::{DB, DBRawIterator, PerfContext, PerfMetric, ReadOptions};
 
 use super::errors::{decode_error, engine_error};
 use crate::index::format;
@@ -20,6 +21,8 @@ const LONG_SCAN_READAHEAD_BYTES: usize = 256 << 10;
 pub(super) struct RocksView<'a> {
     pub(super) dir: &'a Path,
     pub(super) db: &'a DB,
+    /// Counts the tombstones that scans skip.
+    pub(super) skips: &'a AtomicU64,
     /// Created by the first seek in the history. It reads `rocks_snapshot`, so it must be dropped first.
     pub(super) history_rows: Mutex<Option<DBRawIterator<'a>>>,
     pub(super) rocks_snapshot: rocksdb::Snapshot<'a>,
@@ -27,6 +30,16 @@ pub(super) struct RocksView<'a> {
 }
 
 impl RocksView<'_> {
+    /// Runs `scan`, and counts the tombstones that it skips.
+    fn count_skips<T>(&self, scan: impl FnOnce() -> T) -> T {
+        let counters = PerfContext::default();
+        let before = counters.metric(PerfMetric::InternalDeleteSkippedCount);
+        let result = scan();
+        let skips = counters.metric(PerfMetric::InternalDeleteSkippedCount) - before;
+        self.skips.fetch_add(skips, Ordering::Relaxed);
+        result
+    }
+
     fn scan_keys(
         &self,
         range: &ScanRange,
@@ -92,7 +105,7 @@ impl IndexView for RocksView<'_> {
         range: &ScanRange,
         visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
     ) -> Result<(), IndexError> {
-        self.scan_keys(range, true, visit)
+        self.count_skips(|| self.scan_keys(range, true, visit))
     }
 
     fn scan_uncached(
@@ -100,7 +113,7 @@ impl IndexView for RocksView<'_> {
         range: &ScanRange,
         visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
     ) -> Result<(), IndexError> {
-        self.scan_keys(range, false, visit)
+        self.count_skips(|| self.scan_keys(range, false, visit))
     }
 
     fn system_row(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError> {
@@ -197,4 +210,57 @@ fn just_after(key: &[u8]) -> Vec<u8> {
     let mut out = format::user_key(key);
     out.push(0);
     out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::index::{Index, RocksIndex, RocksOptions, ScanItem, ValueLocation, WriteSet};
+
+    #[test]
+    fn long_scan_visits_each_row_once_and_in_order() {
+        let dir = tempfile::tempdir().unwrap();
+        let index = RocksIndex::open(dir.path(), &RocksOptions::default()).unwrap();
+        let keys: Vec<Bytes> = (0..2 * LONG_SCAN_ROWS + 1)
+            .map(|number| Bytes::from(format!("{number:09}")))
+            .collect();
+        let entry = IndexEntry {
+            location: ValueLocation::Inline(Bytes::from_static(b"value")),
+            create_revision: 1,
+            mod_revision: 1,
+            version: 1,
+            lease: 0,
+            log_index: 1,
+        };
+        let set = WriteSet {
+            entries: keys
+                .iter()
+                .map(|key| (key.clone(), Some(entry.clone())))
+                .collect(),
+            ..WriteSet::default()
+        };
+        index.commit(set).unwrap();
+        // From the memtable, then from a table file.
+        for _ in 0..2 {
+            for reverse in [false, true] {
+                let mut seen = Vec::new();
+                let mut visit = |item| {
+                    if let ScanItem::Row { key, .. } = item {
+                        seen.push(key);
+                    }
+                    ControlFlow::Continue(())
+                };
+                let all = ScanRange {
+                    reverse,
+                    ..ScanRange::all()
+                };
+                index.scan(&all, &mut visit).unwrap();
+                if reverse {
+                    seen.reverse();
+                }
+                assert!(seen == keys, "reverse: {reverse}, {} rows", seen.len());
+            }
+            index.flush().unwrap();
+        }
+    }
 }

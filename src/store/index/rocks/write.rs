@@ -5,36 +5,38 @@ use std::sync::atomic::Ordering;
 use rocksdb::{WriteBatch, WriteOptions};
 
 use super::RocksIndex;
-use crate::index::{IndexError, WriteSet, format};
+use crate::index::{IndexError, Pack, PackedList, WriteSet, format};
+
+/// The key of a state record, and its new value; `None` deletes it.
+pub(super) type StateRecord = (Vec<u8>, Option<Vec<u8>>);
+
+/// Collects the records of one atomic write.
+pub(super) trait RecordSink {
+    /// Writes a record; `None` deletes it. Keys ascend strictly.
+    fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), rocksdb::Error>;
+
+    /// Deletes the records from `start` up to but excluding `end`.
+    fn clear_range(&mut self, start: &[u8], end: &[u8]) -> Result<(), rocksdb::Error>;
+}
+
+impl RecordSink for WriteBatch {
+    fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), rocksdb::Error> {
+        match value {
+            Some(value) => self.put(key, value),
+            None => self.delete(key),
+        }
+        Ok(())
+    }
+
+    fn clear_range(&mut self, start: &[u8], end: &[u8]) -> Result<(), rocksdb::Error> {
+        self.delete_range(start, end);
+        Ok(())
+    }
+}
 
 impl RocksIndex {
     /// Writes a change. Errors: `WouldBlock` if RocksDB delays writes, unless `may_block`.
-    pub(super) fn write_set(&self, set: WriteSet, may_block: bool) -> Result<(), IndexError> {
-        let mut batch = WriteBatch::default();
-        for (key, entry) in &set.entries {
-            match entry {
-                Some(entry) => batch.put(format::user_key(key), format::encode_entry(entry)),
-                None => batch.delete(format::user_key(key)),
-            }
-        }
-        for (key, value) in &set.system {
-            match value {
-                Some(value) => batch.put(format::system_key(key), value),
-                None => batch.delete(format::system_key(key)),
-            }
-        }
-        for (bucket, key, value) in &set.history.rows {
-            batch.put(format::history_key(*bucket, key), value);
-        }
-        let dropped = &set.history.dropped;
-        if !dropped.is_empty() {
-            // A range tombstone is atomic with the rest of the batch, and does not affect older RocksDB
-            // snapshots.
-            batch.delete_range(
-                format::history_key(dropped.start, b""),
-                format::history_key(dropped.end, b""),
-            );
-        }
+    pub(super) fn write_set(&self, mut set: WriteSet, may_block: bool) -> Result<(), IndexError> {
         // Commits do not run concurrently, so these values stay valid until the write ends. The write holds
         // no lock, because readers need the state.
         let inner = self.lock();
@@ -42,32 +44,42 @@ impl RocksIndex {
         let history_value_bytes = inner.history_value_bytes.after(&set.history.value_delta);
         let membership_log_id = inner.state.membership_log_id;
         drop(inner);
-        put_live_bytes(&mut batch, &live, format::live_key);
-        put_live_bytes(&mut batch, &history_value_bytes, format::history_bytes_key);
-        batch.put(format::KEY_STATE, format::encode_state(&set.state));
+        let mut records: Vec<StateRecord> = live_records(&history_value_bytes, format::history_bytes_key)
+            .chain(live_records(&live, format::live_key))
+            .collect();
         if membership_log_id != set.state.membership_log_id {
-            batch.put(format::KEY_MEMBERSHIP, format::encode_membership(&set.state));
+            let membership = format::encode_membership(&set.state);
+            records.push((format::KEY_MEMBERSHIP.to_vec(), Some(membership)));
         }
-        let (revision, bytes) = (set.state.revision, batch.size_in_bytes() as u64);
+        let revision = set.state.revision;
         // After `WouldBlock`, it stays ahead until the caller repeats the commit.
         self.committing_revision.store(revision, Ordering::SeqCst);
-        self.write("commit", batch, may_block)?;
-        self.unchecked_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let is_ingested = may_block && self.try_ingest(&records, &set)?;
+        if !is_ingested {
+            let mut batch = WriteBatch::default();
+            drain_into(&mut batch, records, &mut set).map_err(|e| self.error("commit", &e, may_block))?;
+            let bytes = batch.size_in_bytes() as u64;
+            self.write("commit", batch, may_block)?;
+            self.unchecked_bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
         self.committed_revision.store(revision, Ordering::SeqCst);
         let mut inner = self.lock();
         inner.live.set(live);
         inner.history_value_bytes.set(history_value_bytes);
+        self.garbage.record_commit(&inner.state, &set);
         inner.state = set.state;
         inner.commits += 1;
         Ok(())
     }
 
-    pub(super) fn write(
-        &self,
-        op: &'static str,
-        batch: WriteBatch,
-        may_block: bool,
-    ) -> Result<(), IndexError> {
+    /// Writes the format record, which never changes. It may run concurrently with a commit.
+    pub(super) fn write_format(&self) -> Result<(), IndexError> {
+        let mut batch = WriteBatch::default();
+        batch.put(format::KEY_FORMAT, format::encode_format());
+        self.write("write", batch, true)
+    }
+
+    fn write(&self, op: &'static str, batch: WriteBatch, may_block: bool) -> Result<(), IndexError> {
         let mut options = WriteOptions::default();
         options.disable_wal(true);
         options.set_no_slowdown(!may_block);
@@ -76,11 +88,51 @@ impl RocksIndex {
     }
 }
 
-fn put_live_bytes<K: Copy>(batch: &mut WriteBatch, changed: &[(K, u64)], key: fn(K) -> Vec<u8>) {
-    for &(of, bytes) in changed {
-        match bytes {
-            0 => batch.delete(key(of)),
-            _ => batch.put(key(of), bytes.to_le_bytes()),
-        }
+/// Moves `records` and the rows of `set` to `sink`, in the order of their keys.
+pub(super) fn drain_into(
+    sink: &mut impl RecordSink,
+    mut records: Vec<StateRecord>,
+    set: &mut WriteSet,
+) -> Result<(), rocksdb::Error> {
+    records.sort_unstable();
+    for (key, value) in records {
+        sink.set(&key, value.as_deref())?;
     }
+    sink.set(format::KEY_STATE, Some(&format::encode_state(&set.state)))?;
+    for (key, entry) in set.entries.drain_sorted() {
+        let value = entry.as_ref().map(format::encode_entry);
+        sink.set(&format::user_key(&key), value.as_deref())?;
+    }
+    // Two changes of a key at one revision can have the same shortcut.
+    for (bucket, key, value) in drain_distinct(&mut set.history.rows) {
+        sink.set(&format::history_key(bucket, &key), Some(&value))?;
+    }
+    for (key, value) in set.system.drain_sorted() {
+        sink.set(&format::system_key(&key), value.as_deref())?;
+    }
+    let dropped = &set.history.dropped;
+    if !dropped.is_empty() {
+        // A range tombstone is atomic with the rest of the write, and does not affect older RocksDB
+        // snapshots.
+        let [start, end] = [dropped.start, dropped.end].map(|bucket| format::history_key(bucket, b""));
+        sink.clear_range(&start, &end)?;
+    }
+    Ok(())
+}
+
+/// Returns the last row of each key, in ascending order.
+fn drain_distinct<T: Pack>(rows: &mut PackedList<T>) -> impl Iterator<Item = T> {
+    let mut rows = rows.drain_sorted().peekable();
+    std::iter::from_fn(move || {
+        let mut row = rows.next()?;
+        while let Some(later) = rows.next_if(|next| next.sort_key() == row.sort_key()) {
+            row = later;
+        }
+        Some(row)
+    })
+}
+
+fn live_records<K: Copy>(changed: &[(K, u64)], key: fn(K) -> Vec<u8>) -> impl Iterator<Item = StateRecord> {
+    let value = |bytes: u64| (bytes > 0).then(|| bytes.to_le_bytes().to_vec());
+    changed.iter().map(move |&(of, bytes)| (key(of), value(bytes)))
 }

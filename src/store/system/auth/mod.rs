@@ -144,8 +144,8 @@ impl Auth {
         let rows = writes.system.clone();
         index.commit(writes)?;
         let (mut state, mut revokes) = (self.state.write(), false);
-        for (key, value) in &rows {
-            revokes |= state.load_row(key, value.as_deref())?;
+        for (key, value) in rows.iter() {
+            revokes |= state.load_row(&key, value.as_deref())?;
         }
         drop(state);
         if revokes {

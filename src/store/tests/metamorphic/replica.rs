@@ -403,6 +403,7 @@ impl<'a> Replica<'a> {
             unsorted_history_per_mille: self.rng.random_range(0..=1000),
             scanned_per_mille: 0,
             history_headroom_bytes: 0,
+            available_bytes: u64::MAX,
             overlap_max: self.rng.random_range(1..4),
             space_amplification_max_per_mille: self.rng.random_range(1100..3000),
             space_floor_bytes: 8 * self.profile.log_segment_bytes,

@@ -22,6 +22,7 @@ Examples:
 
 Starts gc on each endpoint; `kvctl gc status` shows the progress. An interrupt or timeout ends only
 the wait: use `kvctl gc pause` to stop gc.
+The run covers the segments that exist at the request, so it also ends while clients write.
 If the disk has enough space, gc sorts all values in one pass, and stores them twice until it ends.
 Exits with 0 if all endpoints succeeded, otherwise with the code of the first error: 3, 4 or 5 if the
 request failed; with --wait also 1 if gc is paused, 5 on a timeout, 6 if a gc job failed or the
@@ -146,7 +147,8 @@ async fn wait(
                 (*status, *outage) = (new, None);
                 progress.show(status.job.as_ref());
                 match (&status.job, status.requested) {
-                    (None, false) => break,
+                    // Automatic jobs may continue.
+                    (_, false) => break,
                     (None, true) if status.paused => return Err(Failure::Paused),
                     _ => {}
                 }

@@ -27,12 +27,12 @@ The active log segment receives the writes. Level 0 has the sealed log
 segments, level 1 sorted runs, level 2 the bottom run, level 3 old values that gc has copied. The index has
 keys and small values. LIVE includes the values of the history. GARBAGE
 is the space that gc of a whole level would free.
-Gc cannot delete pinned files. Reasons: an open scan (read), a snapshot that is being sent
+Gc cannot delete pinned files. Reasons: any long reader (read), a snapshot that is being sent
 (snapshot), entries that Raft or a lagging follower may need (log), a corrupt live value
 (corruption, see `kvctl status`).
 Unsorted: log segments that gc will sort because scans have read them.
-Space: normal; urgent: gc has priority over clients; delayed, stopped: writes are delayed or rejected
-until gc has freed space (write stall).
+Space: normal; urgent: gc has priority over clients; delayed: a leader slows puts to the pace of gc;
+stopped (up to 0.3.0): a leader rejects writes.
 Exits with 0 if all endpoints responded, otherwise with 3, 4 or 5 for the first error.
 JSON keys of a member: endpoint, error, name, automatic, paused, requested, levels (level, files,
 bytes, live_bytes, garbage_bytes), file_bytes, live_bytes, index_bytes,

@@ -99,9 +99,9 @@ fn find_problems(status: &GcStatusResponse) -> Vec<Problem<'_>> {
                 &format!("{free} free, {reserve} reserved; add space, or delete keys"),
             );
         }
-        let advice = "see the pinned files in --details";
+        let advice = "if this lasts, write less, or raise --space-amplification-max";
         match space.state.as_str() {
-            "stopped" => add(ProblemKind::WritesStopped, advice),
+            "stopped" => add(ProblemKind::WritesStopped, "see the pinned files in --details"),
             "delayed" => add(ProblemKind::WritesDelayed, advice),
             "urgent" => add(ProblemKind::Urgent, advice),
             _ => {}

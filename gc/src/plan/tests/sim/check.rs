@@ -80,7 +80,7 @@ pub(in crate::plan) fn check_job(job: &GcJob, stats: &[SegmentStat], usage: Usag
             end = end.max(&keys.last);
         }
     }
-    let allowed = pressure(stats, usage, limits).allowed_bytes();
+    let allowed = pressure(stats, usage, limits).limit_bytes - usage.live_bytes;
     let most = from_per_mille(allowed, u64::from(limits.job_per_mille))
         .min(limits.job_bytes_max)
         .max(limits.segment_bytes.saturating_mul(4));

@@ -2,37 +2,35 @@
 
 use nezha_vlog::SegmentId;
 use rand::RngExt;
-use rand::seq::SliceRandom;
 
 use super::segment::{Record, RunningJob};
 use super::{RECORD_BYTES, SEGMENT_BYTES, Sim, check_job};
-use crate::plan::{GcJob, SpaceState, plan};
+use crate::plan::GcJob;
+use crate::policy::JobRequest;
 
 impl Sim {
-    /// Runs gc for the share of one write, and delays or rejects the write by `pressure`, as the node does.
-    pub(super) fn admit(&mut self, bytes: u64) {
-        let now = self.pressure();
-        let speed = match now.state {
-            SpaceState::Calm => self.gc_speed,
-            _ => self.gc_speed * 2.0,
-        };
-        self.metrics.delayed += u64::from(now.state == SpaceState::Slow);
-        self.copy_budget += bytes as f64 * speed * 1000.0 / now.write_per_mille.max(1) as f64;
-        self.collect();
-        let mut waited = 0;
-        while self.pressure().state == SpaceState::Refuse {
-            let before = (self.metrics.copied_bytes, self.segments.len());
-            self.copy_budget = SEGMENT_BYTES as f64;
-            self.changed = true;
-            self.collect();
-            self.metrics.rejected += u64::from(waited == 0);
-            waited += 1;
-            if self.running.is_none() && before == (self.metrics.copied_bytes, self.segments.len()) {
-                // Only ineligible segments may prevent gc from freeing space.
-                assert!(self.has_ineligible(), "gc is stuck: {}", self.pressure());
-                break;
-            }
+    /// Returns the next job. Those of a requested run alternate with automatic ones.
+    fn next_job(&mut self) -> Option<GcJob> {
+        let prefers_run = self.metrics.jobs.values().sum::<u64>().is_multiple_of(2);
+        if prefers_run {
+            self.requested_job().or_else(|| self.automatic_job())
+        } else {
+            self.automatic_job().or_else(|| self.requested_job())
         }
+    }
+
+    fn requested_job(&mut self) -> Option<GcJob> {
+        let run = self.member.run.take()?;
+        let job = self.decide(Some(JobRequest::ManualRun(run.clone())))?;
+        self.member.run = Some(run);
+        Some(job)
+    }
+
+    fn automatic_job(&mut self) -> Option<GcJob> {
+        let limits = self.limits_with_history();
+        let job = self.decide(Some(JobRequest::Automatic))?;
+        check_job(&job, &self.stats(), self.usage(), &limits);
+        Some(job)
     }
 
     fn has_ineligible(&self) -> bool {
@@ -48,19 +46,9 @@ impl Sim {
                     return;
                 }
                 self.changed = false;
-                let stats = self.stats();
-                let usage = self.usage();
-                let Some(job) = plan(&stats, usage, &self.limits) else {
+                let Some(job) = self.next_job() else {
                     continue;
                 };
-                check_job(&job, &stats, usage, &self.limits);
-                let mut shuffled = stats;
-                shuffled.shuffle(&mut self.rng);
-                assert_eq!(
-                    plan(&shuffled, usage, &self.limits).as_ref(),
-                    Some(&job),
-                    "the plan depends on the order of the segments"
-                );
                 self.start(job);
             }
             while let Some(running) = &mut self.running {
@@ -83,7 +71,8 @@ impl Sim {
     }
 
     pub(super) fn start(&mut self, job: GcJob) {
-        self.extra_space.start_job(&job);
+        let log_inputs = job.inputs.iter().filter(|id| id.is_log());
+        self.member.purged = log_inputs.map(|id| id.get()).fold(self.member.purged, u64::max);
         *self.metrics.jobs.entry(job.reason).or_default() += 1;
         let mut rest = Vec::new();
         for id in &job.inputs {
@@ -114,15 +103,20 @@ impl Sim {
     }
 
     fn finish(&mut self) {
+        self.member.finished.extend(self.job_report());
         let running = self.running.take().unwrap();
-        let inputs = running.job.inputs.clone();
+        let job = running.job.clone();
+        let first_output = self.value_segments + 1;
         self.install(running, 1000);
-        for id in inputs {
+        if let Some(run) = &mut self.member.run {
+            run.record_job(
+                &job,
+                (first_output..=self.value_segments).map(SegmentId::value_segment),
+            );
+        }
+        for id in job.inputs {
             assert_eq!(self.segments[&id].live, 0, "{id} is an input");
-            // A pinned segment stays until a later plan with reason `Empty`.
-            if !self.segments[&id].pinned {
-                self.file_bytes -= self.segments.remove(&id).unwrap().bytes;
-            }
+            self.segments.get_mut(&id).unwrap().obsolete_after = Some(self.member.last_reader);
         }
         self.assert_bottom_is_partitioned();
     }

@@ -5,7 +5,7 @@ use nezha_seeds::{PrintSeedOnPanic, seeds};
 
 use super::Sim;
 use super::workload::{Keys, keys_of, load, overwrite};
-use crate::plan::{ExtraSpace, GcJob, LEVEL_BOTTOM, Limits, plan_full};
+use crate::plan::{GcJob, LEVEL_BOTTOM, Limits, plan_full};
 
 const SEGMENTS: u64 = 64;
 
@@ -28,14 +28,18 @@ fn overwrite_all(sim: &mut Sim, rounds: u64) {
 }
 
 fn full_job(sim: &Sim, available_bytes: u64) -> Option<GcJob> {
-    plan_full(&sim.stats(), sim.usage(), &sim.limits.manual(), available_bytes)
+    let limits = Limits {
+        available_bytes,
+        ..sim.limits.manual()
+    };
+    plan_full(&sim.stats(), &limits)
 }
 
 fn start(sim: &mut Sim) {
     sim.start(full_job(sim, u64::MAX).unwrap());
 }
 
-/// Continues to overwrite. No write may stall, and the space limit must return to normal.
+/// Continues to overwrite. No write may stall, and the store must return to its space limit.
 fn assert_no_stalls(sim: &mut Sim) {
     overwrite_all(sim, 3);
     assert_eq!(
@@ -46,7 +50,7 @@ fn assert_no_stalls(sim: &mut Sim) {
     );
     sim.run_gc();
     sim.assert_consistent();
-    assert_eq!(sim.pressure().bound_bytes, 2 * sim.live_bytes);
+    assert!(!sim.pressure().needs_gc());
 }
 
 #[test]
@@ -84,7 +88,7 @@ fn a_full_job_needs_disk_space_and_all_of_l2() {
 #[test]
 fn overwrites_during_a_full_job_do_not_stall() {
     let mut sim = store(1, 2);
-    sim.gc_speed = 1.0;
+    sim.gc_speed = 2.0;
     start(&mut sim);
     assert_no_stalls(&mut sim);
 }
@@ -98,21 +102,6 @@ fn gc_recovers_from_an_interrupted_full_job() {
         sim.copy_budget = sim.live_bytes as f64 * 0.9;
         sim.collect();
         sim.crash();
-        if seed % 3 == 2 {
-            // A restart, and not a pause.
-            sim.extra_space = ExtraSpace::default();
-        }
         assert_no_stalls(&mut sim);
-    }
-}
-
-#[test]
-fn restarts_at_most_double_the_space_limit() {
-    let normal = store(1, 0).pressure();
-    let mut file_bytes = normal.bound_bytes + 1;
-    for _ in 0..20 {
-        let raised = ExtraSpace::default().update(normal.with_file_bytes(file_bytes), None);
-        assert!(raised.bound_bytes <= 2 * normal.bound_bytes, "{raised}");
-        file_bytes = raised.refuse_bytes;
     }
 }

@@ -25,6 +25,8 @@ pub(super) struct Segment {
     pub(super) live: u64,
     pub(super) records: Vec<Record>,
     pub(super) pinned: bool,
+    /// A job has replaced the segment after the reader with this id had started.
+    pub(super) obsolete_after: Option<u64>,
 }
 
 /// A running job.
@@ -68,6 +70,7 @@ impl Segment {
             live: 0,
             records: Vec::new(),
             pinned: false,
+            obsolete_after: None,
         }
     }
 
@@ -84,6 +87,7 @@ impl Segment {
     }
 }
 
+#[expect(clippy::big_endian_bytes, reason = "keys must sort like their numbers")]
 pub(super) fn key_of(key: u64) -> Bytes {
-    format!("{key:020}").into()
+    Bytes::copy_from_slice(&key.to_be_bytes())
 }

@@ -1,0 +1,103 @@
+//! Space pressure: compares the garbage of the store with the garbage that its space limit allows.
+
+use super::limits::Limits;
+use super::segment_stat::{SegmentStat, Usage, from_per_mille, to_per_mille};
+
+/// Gc starts at this share of the allowed garbage. An earlier start would copy more values that clients
+/// overwrite soon.
+pub(crate) const START_SHARE: f64 = 0.6;
+/// From this share on, gc runs without pauses, and frees space before it sorts.
+pub(crate) const URGENT_SHARE: f64 = 0.7;
+
+/// Size of the store, and its space limit. All sizes are in bytes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Pressure {
+    /// Size of all log and value segments, without `pinned_bytes`.
+    pub file_bytes: u64,
+    /// Size of the value records that the index refers to.
+    pub live_bytes: u64,
+    /// The live bytes, and the bytes by which the history may still grow.
+    pub base_bytes: u64,
+    /// The space limit: `base_bytes` and the allowed garbage.
+    pub limit_bytes: u64,
+    /// Garbage in ineligible segments. It does not count for the limit.
+    pub pinned_bytes: u64,
+}
+
+impl Pressure {
+    /// Returns the garbage that the space limit allows; at least 1.
+    pub fn allowed_bytes(&self) -> u64 {
+        (self.limit_bytes - self.base_bytes).max(1)
+    }
+
+    /// Returns the used share of the allowed garbage: 1 at the space limit.
+    pub fn share(&self) -> f64 {
+        self.file_bytes.saturating_sub(self.base_bytes) as f64 / self.allowed_bytes() as f64
+    }
+
+    /// Whether gc must free space to keep the limit.
+    pub fn needs_gc(&self) -> bool {
+        self.share() >= START_SHARE
+    }
+
+    /// Whether gc has priority over clients.
+    pub fn is_urgent(&self) -> bool {
+        self.share() >= URGENT_SHARE
+    }
+}
+
+/// Computes the space pressure.
+///
+/// The limit is `--space-amplification-max` times the live bytes, or `live + space_floor_bytes` if that is
+/// more. On a small disk, it is the size at which the disk would be full.
+pub fn pressure(stats: &[SegmentStat], usage: Usage, limits: &Limits) -> Pressure {
+    let ineligible = stats.iter().filter(|stat| !stat.eligible);
+    let pinned_bytes = ineligible.map(SegmentStat::garbage_bytes).sum();
+    let live_bytes = usage.live_bytes;
+    let file_bytes = usage.file_bytes.saturating_sub(pinned_bytes).max(live_bytes);
+
+    let mut headroom = limits.history_headroom_bytes;
+    let garbage_per_mille = u64::from(limits.space_amplification_max_per_mille.max(1100)) - 1000;
+    let garbage = from_per_mille(live_bytes + headroom, garbage_per_mille).max(limits.space_floor_bytes);
+    let wanted = headroom.saturating_add(garbage);
+    let possible = (file_bytes - live_bytes).saturating_add(limits.available_bytes);
+    if possible < wanted {
+        headroom = from_per_mille(headroom, to_per_mille(possible, wanted));
+    }
+    Pressure {
+        file_bytes,
+        live_bytes,
+        base_bytes: live_bytes + headroom,
+        limit_bytes: live_bytes.saturating_add(wanted.min(possible)),
+        pinned_bytes,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_follows_live_bytes_history_and_disk() {
+        for (case, live_bytes, history_headroom_bytes, available_bytes, limit_bytes, share) in [
+            ("twice the live bytes", 1000, 0, u64::MAX, 2000, 0.5),
+            ("a compaction changes nothing", 600, 400, u64::MAX, 2000, 0.5),
+            ("the floor", 0, 0, u64::MAX, 500, 3.0),
+            ("a small disk", 1000, 0, 125, 1625, 0.8),
+            ("a full disk", 600, 400, 0, 1500, 1.0),
+        ] {
+            let limits = Limits {
+                space_floor_bytes: 500,
+                history_headroom_bytes,
+                available_bytes,
+                ..Limits::default()
+            };
+            let usage = Usage {
+                file_bytes: 1500,
+                live_bytes,
+            };
+            let found = pressure(&[], usage, &limits);
+            assert_eq!((found.limit_bytes, found.share()), (limit_bytes, share), "{case}");
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Adapts the limit of the history to the disks of the members. Their garbage counts as free space, because
+//! it yields before the history.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use super::state::{MemberDisk, State};
+
+/// Lowest limit of the history, in bytes.
+pub const HISTORY_BYTES_MIN: u64 = 1 << 20;
+/// Default limit of the history of a small store, in bytes.
+const HISTORY_BYTES_DEFAULT: u64 = 1 << 30;
+/// Time for which a minority must be short of space before the limit falls. Other files often fill a disk
+/// only briefly.
+const SHORTAGE_GRACE: Duration = Duration::from_mins(5);
+/// Time for which the default limit stays after the data has shrunk, so that a large delete can be undone.
+const PEAK_PERIOD: Duration = Duration::from_hours(1);
+
+/// The configured limit of the history.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum HistoryLimit {
+    /// About a quarter of the current keys and values, and at least 1 GiB.
+    #[default]
+    Relative,
+    /// This many bytes; 0: the history is off.
+    Fixed(u64),
+}
+
+impl HistoryLimit {
+    /// Returns the limit on large disks for this size of the current keys and values, both in bytes.
+    pub fn bytes(self, data_bytes: u64) -> u64 {
+        match self {
+            Self::Fixed(bytes) => bytes,
+            Self::Relative => {
+                // The limit grows in steps, so that it seldom changes.
+                let quarter = data_bytes / HISTORY_BYTES_DEFAULT * (HISTORY_BYTES_DEFAULT / 4);
+                quarter.max(HISTORY_BYTES_DEFAULT)
+            }
+        }
+    }
+}
+
+/// The sizes that this member has seen since it leads.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Trend {
+    /// Since when the limit has been too high for the fullest disk.
+    short_since: Option<Instant>,
+    /// Relative limits of the last [`PEAK_PERIOD`], each with the last time at which it applied. Times
+    /// ascend, and limits descend.
+    peaks: VecDeque<(Instant, u64)>,
+}
+
+impl Trend {
+    /// Returns the limit in bytes; `None` unless this member leads.
+    ///
+    /// It falls at once if it is too high for a disk that a majority needs, and
+    /// otherwise after [`SHORTAGE_GRACE`].
+    pub(super) fn limit(&mut self, configured: HistoryLimit, state: &State) -> Option<u64> {
+        let Some(disks) = &state.history.disks else {
+            *self = Trend::default();
+            return None;
+        };
+        let current = state.history.bytes_max;
+        let wanted = self.wanted(configured, state);
+        let limit = |space| wanted.min(limit_for_space(current, space));
+        let by_size = |disk: &MemberDisk| limit(disk.total_bytes.saturating_sub(state.data_bytes));
+        let by_space = |disk: &MemberDisk| limit(disk.usable_bytes.saturating_add(state.history.bytes));
+        let for_sizes = disks.members.iter().map(by_size).fold(wanted, u64::min);
+        let for_all = disks.members.iter().map(by_space).fold(for_sizes, u64::min);
+        if for_all >= current.min(wanted) {
+            self.short_since = None;
+            return Some(for_all);
+        }
+        if state.now - *self.short_since.get_or_insert(state.now) >= SHORTAGE_GRACE {
+            return Some(for_all);
+        }
+        let mut voters = Vec::from_iter(disks.members.iter().filter(|disk| disk.is_voter).map(by_space));
+        voters.sort_unstable();
+        let for_majority = voters.into_iter().rev().nth(disks.majority.saturating_sub(1));
+        let needed = for_majority.unwrap_or(wanted).min(current);
+        // A small disk counts at once only if this drops no revision: on some file systems, other files
+        // reduce the reported size.
+        if state.history.bytes <= for_sizes {
+            Some(needed.min(for_sizes))
+        } else {
+            Some(needed)
+        }
+    }
+
+    /// Returns the limit for large disks. A relative one follows the largest data of the last
+    /// [`PEAK_PERIOD`].
+    fn wanted(&mut self, configured: HistoryLimit, state: &State) -> u64 {
+        let limit = configured.bytes(state.data_bytes);
+        if configured != HistoryLimit::Relative {
+            return limit;
+        }
+        if self.peaks.is_empty() {
+            // A new leader has not seen the earlier sizes.
+            self.peaks.push_back((state.now, state.history.bytes_max));
+        }
+        self.peaks
+            .retain(|(at, peak)| *peak > limit && state.now - *at < PEAK_PERIOD);
+        self.peaks.push_back((state.now, limit));
+        self.peaks.front().map_or(limit, |(_, peak)| *peak)
+    }
+}
+
+/// Returns the limit for a disk that has `space` bytes for the history, for garbage and for new data.
+fn limit_for_space(current: u64, space: u64) -> u64 {
+    // The history may take an eighth to a quarter, so that its limit seldom changes.
+    if (space / 8..=space / 4).contains(&current) {
+        current.max(HISTORY_BYTES_MIN)
+    } else {
+        (space / 5).max(HISTORY_BYTES_MIN)
+    }
+}

@@ -1,0 +1,169 @@
+//! The policy of space: [`decide`] takes the [`State`] of a member, and returns all [`Decisions`].
+//!
+//! **A write is refused for space only if a disk that a majority needs is short, and nothing can be freed in
+//! time (I18).** The limit on space amplification is only the target of gc. The policy may slow writers to
+//! the pace of a working gc, and refuses no write.
+//!
+//! If a disk becomes short, space is taken in this order:
+//!
+//! | | From | How it yields | Where |
+//! |---|---|---|---|
+//! | 1 | Garbage | The space limit falls to the size of the disk | [`pressure()`] |
+//! | 2 | Long readers, and the log for members that no majority needs | They lose their pins | `pins.rs` |
+//! | 3 | The history | The leader lowers its limit | `history.rs` |
+//! | 4 | Writers | They wait, and fail with `NO_SPACE` | the admission of the server |
+
+mod history;
+mod jobs;
+mod pace;
+mod pins;
+mod state;
+#[cfg(test)]
+mod tests;
+
+use std::time::Duration;
+
+pub use history::{HISTORY_BYTES_MIN, HistoryLimit};
+pub use jobs::{JobRequest, ManualRun};
+pub use pins::PurgePoint;
+pub use state::{
+    ClusterDisks, HistoryUsage, JobReport, LocalDisk, LogHolder, LogPin, LogUsage, MemberDisk, Reader,
+    Settings, State, Worker,
+};
+
+use crate::plan::{GcJob, GcReason, Limits, Pressure, pressure};
+
+/// Longest time between two decisions.
+pub const INTERVAL_MAX: Duration = Duration::from_millis(300);
+
+/// Pins and full jobs end this long before writes would fill the disk, because gc needs time to free space.
+const LEAD_TIME: Duration = Duration::from_secs(10);
+/// Least garbage for which the active log segment is sealed early, in bytes.
+pub const SEALED_GARBAGE_MIN: u64 = 256 << 10;
+
+/// The decisions about the space of one member. The default precedes the first decision.
+#[derive(Debug, Clone, Default)]
+pub struct Decisions {
+    /// The job for [`Worker::request`]; `None` if no job would help.
+    pub job: Option<GcJob>,
+    /// The worker must repeat its request later, although it has received no job.
+    pub is_job_postponed: bool,
+    /// The active log segment must be sealed, because a small disk needs its garbage.
+    pub seals_log: bool,
+    /// A full job must stop, because it frees no space before its end, and the disk is short.
+    pub stops_full_job: bool,
+    /// The rate limit of gc: a job pauses for this many seconds per second of work.
+    pub pause_ratio: f64,
+    /// Jobs may purge the log up to this point.
+    pub purge_point: PurgePoint,
+    /// The log must be purged even without a job. A new member then receives a snapshot, and not all writes
+    /// since the first one.
+    pub purges_log: bool,
+    /// Ids of the readers that lose their pins.
+    pub revoked_readers: Vec<u64>,
+    /// The limit of the history that the leader must propose, in bytes; 0 switches the history off.
+    pub history_bytes_max: Option<u64>,
+    /// Highest rate of puts, in bytes per second; `None`: no limit.
+    pub write_pace: Option<u64>,
+    /// Time until the next decision.
+    pub interval: Duration,
+    /// The space limit; `None` without automatic gc.
+    pub pressure: Option<Pressure>,
+    /// Garbage that readers, Raft or a corruption keep, in bytes.
+    pub pinned_bytes: u64,
+    /// Space that puts would have without any garbage and pins, in bytes.
+    pub usable_bytes: u64,
+    /// Gc copies nothing until a long reader has ended.
+    pub waits_for_reader: bool,
+    /// Gc has priority over clients.
+    pub is_urgent: bool,
+    carried: Carried,
+}
+
+/// The facts that one decision passes to the next one.
+#[derive(Debug, Clone, Default)]
+struct Carried {
+    rates: pace::Rates,
+    writer_share: pace::WriterShare,
+    applied: pins::RecentlyApplied,
+    reader_wait: pins::ReaderWait,
+    history: history::Trend,
+    /// The store needs gc, but the planner has found no job.
+    lacks_job: bool,
+}
+
+impl Decisions {
+    /// Returns the recent rate of writes, in bytes per second.
+    pub fn write_rate(&self) -> u64 {
+        self.carried.rates.write_rate() as u64
+    }
+}
+
+/// Returns the decisions that follow `previous`. A pure function: it reads no clock and no file.
+///
+/// Its time grows with the number of segments. Panics as [`plan()`](crate::plan::plan) does.
+pub fn decide(settings: &Settings, mut state: State, previous: &Decisions) -> Decisions {
+    let mut carried = previous.carried.clone();
+    let change = carried.rates.update(&state);
+    let limits = Limits {
+        history_headroom_bytes: state.history.bytes_max.saturating_sub(state.history.value_bytes),
+        available_bytes: state.disk.available_after(0),
+        ..settings.limits.clone()
+    };
+
+    let lagging_below = carried.applied.update(&state);
+    let expected_bytes = (carried.rates.write_rate() * LEAD_TIME.as_secs_f64()) as u64;
+    let pins = pins::decide(settings, &state, &limits, expected_bytes, lagging_below);
+    pins.purge_point.exclude_later_segments(&mut state);
+    let waits_for_reader = carried.reader_wait.update(&state);
+
+    // The outputs of a job replace its inputs.
+    let running = state.worker.running;
+    let output_bytes = running
+        .filter(|job| job.copied_bytes > 0)
+        .map_or(0, |job| job.copy_bytes);
+    state.usage.file_bytes = state.usage.file_bytes.saturating_sub(output_bytes);
+    let pressure = pressure(&state.segments, state.usage, &limits);
+
+    let is_enabled = settings.is_automatic && !state.worker.is_paused;
+    // On a short disk, a job takes its space from the reserve. The previous job must have returned it.
+    let is_job_postponed = limits.available_bytes == 0 && state.obsolete_bytes > 0;
+    let job = jobs::next(settings, &state, &limits, waits_for_reader);
+    let job = job.filter(|job| !is_job_postponed || job.copy_bytes == 0);
+    if matches!(state.worker.request, Some(JobRequest::Automatic)) {
+        carried.reader_wait.record_plan(job.as_ref());
+        carried.lacks_job = job.is_none() && pressure.needs_gc();
+    }
+
+    let runs_full_job = running.is_some_and(|job| job.reason == GcReason::Full);
+    let has_long_reader = pins::long_readers(&state).next().is_some();
+    let is_blocked = state.worker.has_failed || has_long_reader || runs_full_job || carried.lacks_job;
+    let is_gc_working = is_enabled && !is_blocked;
+    carried.writer_share.update(&pressure, change, is_gc_working);
+    let gc_rate = carried.rates.gc_rate(running).filter(|_| is_gc_working);
+    let PurgePoint { index, bytes, .. } = pins.purge_point;
+    let is_log_long = index > state.log.purged && bytes > settings.lagging_log_bytes_max;
+    let has_active_garbage =
+        state.active_garbage_bytes >= SEALED_GARBAGE_MIN.max(pressure.allowed_bytes() / 2);
+    let waiting_bytes = if waits_for_reader { pins.eligible_bytes } else { 0 };
+
+    Decisions {
+        job,
+        is_job_postponed,
+        stops_full_job: limits.available_bytes <= expected_bytes,
+        seals_log: is_enabled && pressure.needs_gc() && has_active_garbage,
+        pause_ratio: carried.rates.pause_ratio(&pressure, state.now),
+        purge_point: pins.purge_point,
+        purges_log: is_enabled && is_log_long,
+        revoked_readers: pins.revoked_readers,
+        history_bytes_max: carried.history.limit(settings.history, &state),
+        write_pace: gc_rate.and_then(|rate| carried.writer_share.pace(rate)),
+        interval: carried.rates.interval(&pressure),
+        pressure: settings.is_automatic.then_some(pressure),
+        pinned_bytes: pressure.pinned_bytes + waiting_bytes,
+        usable_bytes: pins.usable_bytes,
+        waits_for_reader,
+        is_urgent: is_gc_working && pressure.is_urgent(),
+        carried,
+    }
+}

@@ -1,0 +1,183 @@
+//! The input of the policy: the settings and the measurements of one member. All sizes are in bytes.
+
+use std::time::{Duration, Instant};
+
+use nezha_vlog::SegmentId;
+
+use super::history::HistoryLimit;
+use super::jobs::JobRequest;
+use crate::plan::{GcReason, Limits, SegmentStat, Usage};
+
+/// The options of a member that concern space.
+#[derive(Debug, Clone, Default)]
+pub struct Settings {
+    /// Gc starts jobs without a request. Otherwise the store has no space limit.
+    pub is_automatic: bool,
+    /// Longest log that is kept for a member that no majority needs, or for a backup.
+    pub lagging_log_bytes_max: u64,
+    /// Limit of the history on large disks.
+    pub history: HistoryLimit,
+    /// Limits that start a job and bound its size.
+    pub limits: Limits,
+}
+
+/// The state of a member at one time.
+#[derive(Debug, Clone)]
+pub struct State {
+    /// Time of the measurement.
+    pub now: Instant,
+    /// All sealed segments. The policy itself excludes the log segments after the purge point.
+    pub segments: Vec<SegmentStat>,
+    /// Size of the store.
+    pub usage: Usage,
+    /// Garbage in the active log segment, which no job can collect.
+    pub active_garbage_bytes: u64,
+    /// Size of the segments that gc or a snapshot has replaced, and that are still pinned.
+    pub obsolete_bytes: u64,
+    /// Size of the current keys and values, without the history.
+    pub data_bytes: u64,
+    /// Sum of all writes to the log since the start of the process.
+    pub written_bytes: u64,
+    /// The disk of this member.
+    pub disk: LocalDisk,
+    /// The history.
+    pub history: HistoryUsage,
+    /// The Raft log.
+    pub log: LogUsage,
+    /// The open readers.
+    pub readers: Vec<Reader>,
+    /// The gc worker.
+    pub worker: Worker,
+}
+
+/// The disk of this member.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct LocalDisk {
+    /// Free space.
+    pub free_bytes: u64,
+    /// Free space that puts need: the reserve for gc, and the largest write that waits.
+    pub needed_bytes: u64,
+}
+
+impl LocalDisk {
+    /// Returns the space for further puts after gc has freed `freed_bytes`.
+    pub(super) fn available_after(&self, freed_bytes: u64) -> u64 {
+        let free_bytes = self.free_bytes.saturating_add(freed_bytes);
+        free_bytes.saturating_sub(self.needed_bytes)
+    }
+}
+
+/// Size of the history, and the disks that must store it.
+#[derive(Debug, Clone, Default)]
+pub struct HistoryUsage {
+    /// Size of all past revisions.
+    pub bytes: u64,
+    /// The part of `bytes` that is in segments.
+    pub value_bytes: u64,
+    /// The present limit; 0 while the history is off.
+    pub bytes_max: u64,
+    /// `None` unless this member leads.
+    pub disks: Option<ClusterDisks>,
+}
+
+/// The disks of the members that respond to the leader, including its own.
+#[derive(Debug, Clone, Default)]
+pub struct ClusterDisks {
+    /// Number of voters that are a majority.
+    pub majority: usize,
+    /// The disks, in any order.
+    pub members: Vec<MemberDisk>,
+}
+
+/// The disk of a member.
+#[derive(Debug, Clone, Copy)]
+pub struct MemberDisk {
+    /// True: voter; false: learner.
+    pub is_voter: bool,
+    /// Size of the disk.
+    pub total_bytes: u64,
+    /// The member's [`Decisions::usable_bytes`](super::Decisions::usable_bytes).
+    pub usable_bytes: u64,
+}
+
+/// The Raft log, and the members and backups that need it.
+#[derive(Debug, Clone, Default)]
+pub struct LogUsage {
+    /// Index of the last purged entry; 0: none.
+    pub purged: u64,
+    /// Index of the last applied entry. It must be measured before [`State::segments`].
+    pub applied: u64,
+    /// Size of the entries that are not purged.
+    pub bytes: u64,
+    /// Each sealed log segment with the index of its last entry, oldest first.
+    pub segment_ends: Vec<(SegmentId, u64)>,
+    /// The pins, in any order.
+    pub pins: Vec<LogPin>,
+    /// The most advanced followers that respond, as many as this leader needs for a majority.
+    pub needed_members: Vec<u64>,
+}
+
+/// A need for the entries after a log index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LogPin {
+    /// The component that needs the entries.
+    pub holder: LogHolder,
+    /// Index of the last entry that the holder has.
+    pub index: u64,
+    /// Size of the entries after `index`.
+    pub bytes: u64,
+}
+
+/// The holder of a [`LogPin`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LogHolder {
+    /// A follower of this leader.
+    Member(u64),
+    /// The purge point of the leader. A follower keeps the same log, because it may become the leader.
+    Leader,
+    /// An outgoing snapshot, with its receiver once the transfer has started.
+    Snapshot(Option<u64>),
+    /// A continuous backup.
+    Backup,
+}
+
+/// An open scan, backup or snapshot transfer. No file is deleted that gc replaces while it is open (I5).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Reader {
+    /// Later readers have higher ids.
+    pub id: u64,
+    /// Time since the reader has started.
+    pub age: Duration,
+    /// The member that receives this snapshot; `None` for other readers.
+    pub receiver: Option<u64>,
+}
+
+/// The gc worker.
+#[derive(Debug, Clone, Default)]
+pub struct Worker {
+    /// An operator has paused gc.
+    pub is_paused: bool,
+    /// The last job has failed.
+    pub has_failed: bool,
+    /// The worker is ready for a job of this kind.
+    pub request: Option<JobRequest>,
+    /// The running job.
+    pub running: Option<JobReport>,
+    /// The jobs that have finished since the previous decision.
+    pub finished: Vec<JobReport>,
+}
+
+/// The progress of a job.
+#[derive(Debug, Clone, Copy)]
+pub struct JobReport {
+    /// Why the job was chosen.
+    pub reason: GcReason,
+    /// Live bytes of the inputs at its start.
+    pub copy_bytes: u64,
+    /// Garbage of the inputs at its start.
+    pub freed_bytes: u64,
+    /// Bytes that it has copied.
+    pub copied_bytes: u64,
+    /// Its duration, without the pauses of the rate limit.
+    pub busy: Duration,
+}

@@ -1,0 +1,225 @@
+//! Goal: the rules for pins and for the history decide as documented.
+//! Method: tables of states. `plan/tests/space.rs` simulates the whole policy over time.
+
+use std::time::{Duration, Instant};
+
+use nezha_vlog::SegmentId;
+
+use super::*;
+use crate::plan::{LEVEL_LOG, SegmentStat, Usage};
+
+const MIB: u64 = 1 << 20;
+/// Size of a large disk in MiB.
+const LARGE: u64 = 1 << 20;
+
+/// Returns a member with ten log segments of 10 MiB that are half garbage. Each has one entry.
+fn member(available_mib: u64) -> State {
+    let segment = |number| SegmentStat {
+        id: SegmentId::new(number),
+        level: LEVEL_LOG,
+        bytes: 10 * MIB,
+        live_bytes: 5 * MIB,
+        history_value_bytes: 0,
+        overhead_bytes: 0,
+        mean_record_bytes: 0,
+        scanned_bytes: 0,
+        keys: None,
+        eligible: true,
+    };
+    State {
+        now: Instant::now(),
+        segments: (1..=10).map(segment).collect(),
+        usage: Usage {
+            file_bytes: 100 * MIB,
+            live_bytes: 50 * MIB,
+        },
+        obsolete_bytes: 0,
+        active_garbage_bytes: 0,
+        data_bytes: 0,
+        written_bytes: 0,
+        disk: LocalDisk {
+            free_bytes: (20 + available_mib) * MIB,
+            needed_bytes: 20 * MIB,
+        },
+        history: HistoryUsage::default(),
+        log: LogUsage {
+            applied: 10,
+            segment_ends: (1..=10).map(|number| (SegmentId::new(number), number)).collect(),
+            needed_members: vec![2],
+            ..LogUsage::default()
+        },
+        readers: Vec::new(),
+        worker: Worker::default(),
+    }
+}
+
+fn settings() -> Settings {
+    Settings {
+        is_automatic: true,
+        lagging_log_bytes_max: 85 * MIB,
+        ..Settings::default()
+    }
+}
+
+/// Returns the decisions for the same state at each of `minutes`.
+fn decide_at<const N: usize>(state: &State, minutes: [u64; N]) -> [Decisions; N] {
+    let mut previous = Decisions::default();
+    minutes.map(|minute| {
+        let mut state = state.clone();
+        state.now += Duration::from_mins(minute);
+        previous = decide(&settings(), state, &previous);
+        previous.clone()
+    })
+}
+
+#[test]
+fn the_log_stays_for_its_holders_until_a_limit_or_the_disk_ends_it() {
+    use LogHolder::{Backup, Leader, Member, Snapshot};
+    // The purge points at once, and after a minute.
+    for (case, holder, index, available_mib, expected) in [
+        ("a lagging member", Member(3), 2, LARGE, [2, 2]),
+        ("beyond the limit", Member(3), 1, LARGE, [10, 10]),
+        ("a short disk", Member(3), 2, 0, [2, 10]),
+        ("other garbage suffices", Member(3), 6, 0, [6, 6]),
+        ("the majority needs it", Member(2), 1, 0, [1, 1]),
+        ("a follower", Leader, 2, LARGE, [2, 2]),
+        ("a follower with a short disk", Leader, 2, 0, [2, 10]),
+        ("a follower that lags", Leader, 12, LARGE, [10, 10]),
+        ("a transfer has no limit", Snapshot(Some(3)), 1, LARGE, [1, 1]),
+        ("a transfer on a short disk", Snapshot(Some(3)), 1, 0, [1, 10]),
+        ("a backup", Backup, 2, LARGE, [2, 2]),
+        ("a backup yields early", Backup, 2, 70, [10, 10]),
+    ] {
+        let mut state = member(available_mib);
+        let bytes = 10u64.saturating_sub(index) * 10 * MIB;
+        state.log.pins.push(LogPin { holder, index, bytes });
+        let found = decide_at(&state, [0, 1]).map(|decisions| decisions.purge_point.index);
+        assert_eq!(found, expected, "{case}");
+    }
+}
+
+#[test]
+fn a_reader_loses_its_pin_only_if_that_helps_a_short_disk() {
+    for (case, seconds, receiver, available_mib, has_garbage, is_revoked) in [
+        ("a disk with space", 3600, None, 100, true, false),
+        ("a short disk", 5, None, 10, true, true),
+        ("a young reader", 4, None, 0, true, false),
+        ("a disk full of live data", 3600, None, 0, false, false),
+        ("a snapshot", 5, Some(3), 0, true, true),
+        ("a snapshot that the majority needs", 5, Some(2), 0, true, false),
+    ] {
+        let mut state = member(available_mib);
+        if !has_garbage {
+            state
+                .segments
+                .iter_mut()
+                .for_each(|stat| stat.live_bytes = stat.bytes);
+        }
+        let age = Duration::from_secs(seconds);
+        state.readers.push(Reader { id: 7, age, receiver });
+        let [decisions] = decide_at(&state, [0]);
+        assert_eq!(decisions.revoked_readers == [7], is_revoked, "{case}");
+    }
+}
+
+#[test]
+fn no_reader_ends_for_a_gc_that_does_not_run() {
+    let mut state = member(0);
+    state.worker.request = Some(JobRequest::Automatic);
+    state.readers.push(Reader {
+        id: 7,
+        age: Duration::from_hours(1),
+        receiver: None,
+    });
+    let manual = Settings {
+        is_automatic: false,
+        ..settings()
+    };
+    assert_eq!(decide(&manual, state, &Decisions::default()).revoked_readers, []);
+}
+
+#[test]
+fn only_a_small_disk_seals_the_active_segment() {
+    for (available_mib, seals_log) in [(LARGE, false), (10, true)] {
+        let mut state = member(available_mib);
+        state.segments.clear();
+        state.active_garbage_bytes = 50 * MIB;
+        let [decisions] = decide_at(&state, [0]);
+        assert_eq!(decisions.seals_log, seals_log);
+    }
+}
+
+/// Returns a leader with this limit of the history, whose voters have these total and usable sizes, in MiB.
+fn leader(limit: u64, voters: usize, disks: &[(u64, u64)]) -> State {
+    let disk = |(total, usable): &(u64, u64)| MemberDisk {
+        is_voter: true,
+        total_bytes: total * MIB,
+        usable_bytes: usable * MIB,
+    };
+    let mut state = member(LARGE);
+    state.history.bytes_max = limit * MIB;
+    state.history.disks = Some(ClusterDisks {
+        majority: voters / 2 + 1,
+        members: disks.iter().map(disk).collect(),
+    });
+    state
+}
+
+fn history_limits<const N: usize>(state: &State, minutes: [u64; N]) -> [u64; N] {
+    decide_at(state, minutes).map(|decisions| decisions.history_bytes_max.unwrap() / MIB)
+}
+
+#[test]
+fn the_history_yields_at_once_only_for_a_majority() {
+    let (empty, full) = ((LARGE, LARGE), (LARGE, 0));
+    for (case, limit, voters, disks, expected) in [
+        ("the default", 0, 1, &[empty][..], [1024; 3]),
+        ("a fifth of the space", 1024, 1, &[(LARGE, 1000)], [200; 3]),
+        ("a small change", 200, 1, &[(LARGE, 1200)], [200; 3]),
+        ("a minority", 1024, 3, &[empty, full, empty], [1024, 1024, 1]),
+        (
+            "no rise in a shortage",
+            200,
+            3,
+            &[empty, full, empty],
+            [200, 200, 1],
+        ),
+        ("both followers", 1024, 3, &[empty, full, full], [1; 3]),
+        ("the third voter is down", 1024, 3, &[empty, full], [1; 3]),
+        (
+            "a small disk",
+            1024,
+            3,
+            &[empty, empty, (1000, 500)],
+            [200, 200, 100],
+        ),
+    ] {
+        assert_eq!(
+            history_limits(&leader(limit, voters, disks), [0, 4, 5]),
+            expected,
+            "{case}"
+        );
+    }
+    let mut state = leader(1024, 3, &[empty, empty, (1000, 500)]);
+    state.history.bytes = 300 * MIB;
+    assert_eq!(
+        history_limits(&state, [0, 5]),
+        [1024, 160],
+        "revisions would be dropped"
+    );
+}
+
+#[test]
+fn the_default_limit_of_the_history_falls_an_hour_after_a_delete() {
+    let (start, mut previous) = (leader(1024, 1, &[]), Decisions::default());
+    let limits = [(0, 40), (1, 36), (59, 36), (60, 0), (118, 0), (119, 0)].map(|(minute, data_gib)| {
+        let mut state = start.clone();
+        state.now += Duration::from_mins(minute);
+        state.data_bytes = data_gib << 30;
+        previous = decide(&settings(), state, &previous);
+        previous.history_bytes_max.unwrap() >> 30
+    });
+    assert_eq!(limits, [10, 10, 10, 9, 9, 1]);
+    let new_leader = leader(9000, 1, &[]);
+    assert_eq!(history_limits(&new_leader, [0, 59, 60]), [9000, 9000, 1024]);
+}

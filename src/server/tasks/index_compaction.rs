@@ -1,0 +1,40 @@
+//! Removes deleted rows from the index, also while the store is idle.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use nezha_store::Store;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
+
+/// Limits on the pause between two passes. The longest pause also follows an error.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Ratio of a pause to the pass before it, so that constant deletes cause no constant compaction.
+const PAUSE_FACTOR: u32 = 5;
+
+/// Runs until the runtime ends.
+pub async fn run(store: Arc<Store>) {
+    let mut pause = PAUSE_MIN;
+    loop {
+        sleep(pause).await;
+        let started = Instant::now();
+        pause = match run_pass(&store).await {
+            Ok(()) => (started.elapsed() * PAUSE_FACTOR).clamp(PAUSE_MIN, PAUSE_MAX),
+            Err(error) => {
+                tracing::warn!(%error, "index compaction failed, retrying");
+                PAUSE_MAX
+            }
+        };
+    }
+}
+
+async fn run_pass(store: &Store) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    let (sender, receiver) = oneshot::channel();
+    let index = store.index();
+    // Not on the thread pool, for which a stop of the node may wait.
+    store.executor().spawn_thread("index-compact", move || {
+        let _ = sender.send(index.compact_deleted());
+    })?;
+    Ok(receiver.await??)
+}

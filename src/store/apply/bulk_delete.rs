@@ -1,0 +1,116 @@
+//! Deletes the keys of a range or of a lease. There can be a million, so they receive no slots in the batch,
+//! and pass directly from a scan into packed lists.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+
+use super::batch::Batch;
+use super::change::account;
+use crate::index::{IndexEntry, IndexError, PackedList, ScanRange};
+use crate::system::lease;
+use crate::txn::Pair;
+
+/// The deleted keys of a batch that have no slot.
+#[derive(Default)]
+pub(super) struct BulkDeletes {
+    /// Each key, with `None` as its new index entry.
+    pub(super) writes: PackedList<(Bytes, Option<IndexEntry>)>,
+    /// First and last key of disjoint ranges in which all keys without a slot are deleted.
+    ranges: BTreeMap<Bytes, Bytes>,
+}
+
+impl BulkDeletes {
+    /// Whether a deleted range contains `key`.
+    pub(super) fn covers(&self, key: &Bytes) -> bool {
+        let nearest = self.ranges.range::<Bytes, _>(..=key).next_back();
+        nearest.is_some_and(|(_, last)| key <= last)
+    }
+
+    /// Adds a range whose ends are not covered yet. It replaces the ranges within it.
+    fn cover(&mut self, first: Bytes, last: Bytes) {
+        self.ranges.extract_if(&first..&last, |_, _| true).for_each(drop);
+        self.ranges.insert(first, last);
+    }
+}
+
+impl Batch<'_> {
+    /// Deletes an existing key. Adds its index entry to `previous`, if there is such a list.
+    pub(super) fn delete_key(
+        &mut self,
+        key: &Bytes,
+        previous: &mut Option<Vec<Pair>>,
+    ) -> Result<(), IndexError> {
+        if let Some(previous) = previous {
+            previous.extend(self.entry(key)?.map(|entry| (key.clone(), entry)));
+        }
+        self.change_key(key, None)
+    }
+
+    /// Like [`Batch::delete_key`] for all keys in `range`, in ascending order. Needs its own batch, which
+    /// must already have a slot for each key that it writes later.
+    pub(super) fn delete_range(
+        &mut self,
+        range: &ScanRange,
+        previous: &mut Option<Vec<Pair>>,
+    ) -> Result<(), IndexError> {
+        let view = self.system.view()?;
+        let mut with_slots = self.live_keys(range).into_iter().peekable();
+        let (mut first, mut last) = (None, None);
+        let mut delete = |key: Bytes, entry: IndexEntry| {
+            if self.has_slot(&key) || self.bulk_deletes.covers(&key) {
+                return Ok(());
+            }
+            while let Some(earlier) = with_slots.next_if(|other| *other < key) {
+                self.delete_key(&earlier, previous)?;
+            }
+            if let Some(previous) = previous {
+                previous.push((key.clone(), entry.clone()));
+            }
+            first.get_or_insert_with(|| key.clone());
+            last = Some(key.clone());
+            self.delete_without_slot(key, Some(entry))
+        };
+        let mut result = Ok(());
+        view.scan(range, &mut |key, entry| {
+            result = delete(key, entry);
+            continue_if_ok(&result)
+        })?;
+        result?;
+        if let Some((first, last)) = first.zip(last) {
+            self.bulk_deletes.cover(first, last);
+        }
+        with_slots.try_for_each(|key| self.delete_key(&key, previous))
+    }
+
+    /// Deletes the keys of a lease, in ascending order. Needs its own batch, which must not use these keys
+    /// otherwise.
+    pub(super) fn delete_lease_keys(&mut self, id: i64) -> Result<(), IndexError> {
+        let view = self.system.view()?;
+        let mut result = Ok(());
+        lease::scan_keys(&*view, id, |key| {
+            result = view.get(&key).and_then(|old| self.delete_without_slot(key, old));
+            continue_if_ok(&result)
+        })?;
+        result
+    }
+
+    fn delete_without_slot(&mut self, key: Bytes, old: Option<IndexEntry>) -> Result<(), IndexError> {
+        let before = old.as_ref().map(IndexEntry::meta);
+        self.list_change(&key, old, None);
+        account(&mut self.state, &mut self.live_delta, &key, before, None);
+        lease::detach_uncached(&mut self.system, before.map_or(0, |meta| meta.lease), &key)?;
+        self.bulk_deletes.writes.push((key, None));
+        Ok(())
+    }
+}
+
+/// Ends a scan at the first error.
+pub(super) fn continue_if_ok<E>(result: &Result<(), E>) -> ControlFlow<()> {
+    if result.is_ok() {
+        ControlFlow::Continue(())
+    } else {
+        ControlFlow::Break(())
+    }
+}

@@ -1,0 +1,229 @@
+//! Removes deleted rows from the index. A delete only writes a tombstone, which each scan must skip, and
+//! frees no space before a compaction.
+//!
+//! RocksDB itself compacts the table files in which it has written dense tombstones (see `options.rs`). This
+//! module covers the rest: tombstones in memtables and in ingested files, and the dropped history. It never
+//! requests a compaction of the whole index.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use rocksdb::{CompactOptions, LiveFile, Range, WaitForCompactOptions};
+
+use super::RocksIndex;
+use super::compaction::{BYTES_MIN, bottom_level};
+use super::options::DENSE_TOMBSTONES;
+use crate::index::{AppliedState, Index, IndexError, WriteSet, format};
+
+/// Bytes of compaction that one tombstone justifies, and that one skip of a tombstone by a scan justifies.
+const BYTES_PER_TOMBSTONE: u64 = 4 << 10;
+const BYTES_PER_SKIP: u64 = 128;
+/// Bytes that the compaction of one flushed file rewrites in a large index: the size of the level below it.
+const BASE_LEVEL_BYTES: u64 = 256 << 20;
+/// Maximum wait for RocksDB's compactions, in microseconds. Under load, they never end.
+const COMPACTION_WAIT_MICROS: u64 = 3_000_000;
+
+/// Signs of garbage that RocksDB does not record.
+pub(super) struct Garbage {
+    /// Number of tombstones that scans have skipped since few of them awaited a compaction.
+    pub(super) skips: AtomicU64,
+    /// The buckets below this one were dropped or trimmed, and await a compaction; 0: none.
+    history_end: AtomicU64,
+}
+
+impl Garbage {
+    pub(super) fn new(state: &AppliedState) -> Garbage {
+        let oldest = state.history.buckets.first();
+        Garbage {
+            skips: AtomicU64::new(0),
+            history_end: AtomicU64::new(oldest.map_or(state.revision + 1, |bucket| bucket.first)),
+        }
+    }
+
+    /// Records the buckets that `set` has dropped, or has finished trimming.
+    pub(super) fn record_commit(&self, before: &AppliedState, set: &WriteSet) {
+        let is_trimmed = before.history.trim_from > 0 && set.state.history.trim_from == 0;
+        let trimmed = before.history.buckets.first().filter(|_| is_trimmed);
+        let end = trimmed
+            .map_or(0, |bucket| bucket.first + 1)
+            .max(set.history.dropped.end);
+        self.history_end.fetch_max(end, Ordering::Relaxed);
+    }
+}
+
+impl RocksIndex {
+    /// Implements [`Index::compact_deleted`].
+    pub(super) fn compact_garbage(&self) -> Result<(), IndexError> {
+        // The bottom level keeps the tombstones that a reader needed. RocksDB checks it again only at the end
+        // of a RocksDB snapshot.
+        drop(self.db.snapshot());
+        let files = self.table_files()?;
+        let bytes: u64 = files.iter().map(|file| file.size as u64).sum();
+        let cost_bytes = bytes.min(BASE_LEVEL_BYTES);
+        let history_end = self.garbage.history_end.load(Ordering::Relaxed);
+        let [start, end] = [0, history_end].map(|bucket| format::history_key(bucket, b""));
+        let history_bytes = self.db.get_approximate_sizes(&[Range::new(&start, &end)])[0];
+        // The compaction copies the rows that a reader still needs, and those of a trimmed bucket.
+        let oldest_bucket = self.state().history.buckets.first().map(|bucket| bucket.first);
+        let copies_rows = oldest_bucket.is_some_and(|first| first < history_end)
+            || self.property("rocksdb.num-snapshots")? > 0;
+        let is_history_due = history_bytes >= BYTES_MIN.max(bytes / 4)
+            && (!copies_rows || self.has_space_for(history_bytes)?);
+        let dense_file = dense_file(&files);
+        let is_due = self.are_tombstones_due(dense_file, cost_bytes)? || is_history_due;
+        if !is_due || !self.has_space_for(cost_bytes)? {
+            return Ok(());
+        }
+        self.flush()?;
+        self.garbage.skips.store(0, Ordering::Relaxed);
+        // RocksDB compacts a file of the bottom level only if the index has a later write.
+        self.write_format()?;
+        if let Some(key) = dense_file.and_then(|file| file.start_key.as_ref()) {
+            self.compact_range(key, key);
+        }
+        if is_history_due {
+            self.compact_range(&start, &end);
+            // Fails if a commit has dropped more buckets in the meantime.
+            let pending = &self.garbage.history_end;
+            let _ = pending.compare_exchange(history_end, 0, Ordering::Relaxed, Ordering::Relaxed);
+        }
+        // The caller paces itself by the duration of this call. The next commit reports a failed compaction.
+        let mut options = WaitForCompactOptions::default();
+        options.set_timeout(COMPACTION_WAIT_MICROS);
+        let _ = self.db.wait_for_compact(&options);
+        Ok(())
+    }
+
+    /// Whether the tombstones in the memtables and in `file` justify a compaction of `cost_bytes`.
+    fn are_tombstones_due(&self, file: Option<&LiveFile>, cost_bytes: u64) -> Result<bool, IndexError> {
+        let tombstones = self.property("rocksdb.num-deletes-active-mem-table")?
+            + self.property("rocksdb.num-deletes-imm-mem-tables")?
+            + file.map_or(0, |file| file.num_deletions);
+        if tombstones < DENSE_TOMBSTONES as u64 {
+            self.garbage.skips.store(0, Ordering::Relaxed);
+            return Ok(false);
+        }
+        let skips = self.garbage.skips.load(Ordering::Relaxed);
+        Ok(tombstones * BYTES_PER_TOMBSTONE + skips * BYTES_PER_SKIP >= cost_bytes)
+    }
+
+    /// Compacts the files that overlap the keys from `first` to `last` down to the bottom level.
+    fn compact_range(&self, first: &[u8], last: &[u8]) {
+        let mut options = CompactOptions::default();
+        options.set_exclusive_manual_compaction(false);
+        self.db.compact_range_opt(Some(first), Some(last), &options);
+    }
+}
+
+/// Returns the file with the most tombstones, of those above the bottom level in which a quarter of the rows
+/// are tombstones.
+fn dense_file(files: &[LiveFile]) -> Option<&LiveFile> {
+    let bottom = bottom_level(files);
+    let is_dense = |file: &&LiveFile| file.level < bottom && file.num_deletions > file.num_entries / 4;
+    files
+        .iter()
+        .filter(is_dense)
+        .max_by_key(|file| file.num_deletions)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::ControlFlow;
+
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::index::{IndexEntry, RocksOptions, ScanRange, ValueLocation};
+
+    /// Puts or deletes `count` keys with one commit.
+    fn write(index: &RocksIndex, count: u64, is_put: bool) {
+        let entry = is_put.then(|| IndexEntry {
+            location: ValueLocation::Inline(vec![0; 1000].into()),
+            create_revision: 1,
+            mod_revision: 1,
+            version: 1,
+            lease: 0,
+            log_index: 1,
+        });
+        let mut set = WriteSet::default();
+        set.entries
+            .extend((0..count).map(|n| (format!("{n:050}").into(), entry.clone())));
+        index.commit(set).unwrap();
+    }
+
+    fn skips_of_a_scan(index: &RocksIndex) -> u64 {
+        let before = index.garbage.skips.load(Ordering::Relaxed);
+        index
+            .scan(&ScanRange::all(), &mut |_| ControlFlow::Continue(()))
+            .unwrap();
+        index.garbage.skips.load(Ordering::Relaxed) - before
+    }
+
+    /// Runs the periodic work, and returns the bytes of the table files.
+    fn settle(index: &RocksIndex) -> usize {
+        for _ in 0..2 {
+            index.compact_deleted().unwrap();
+            index
+                .db
+                .wait_for_compact(&WaitForCompactOptions::default())
+                .unwrap();
+        }
+        index.table_files().unwrap().iter().map(|file| file.size).sum()
+    }
+
+    /// Regression: each read of the head of a queue skipped all deleted keys, until a `Defragment`.
+    #[test]
+    fn an_idle_index_removes_deleted_keys() {
+        // With small memtables, the commits are ingested.
+        for write_buffer_bytes in [8 << 20, 64 << 10] {
+            for has_reader in [false, true] {
+                let dir = tempfile::tempdir().unwrap();
+                let options = RocksOptions {
+                    write_buffer_bytes,
+                    ..RocksOptions::default()
+                };
+                let index = RocksIndex::open(dir.path(), &options).unwrap();
+                write(&index, 5000, true);
+                let reader = has_reader.then(|| index.view().unwrap());
+                write(&index, 5000, false);
+                assert_eq!(skips_of_a_scan(&index), 5000);
+                if let Some(reader) = reader {
+                    settle(&index);
+                    assert!(reader.get(&[b'0'; 50]).unwrap().is_some());
+                }
+                assert!(settle(&index) < 10_000, "{write_buffer_bytes} {has_reader}");
+                assert_eq!(skips_of_a_scan(&index), 0);
+            }
+        }
+    }
+
+    #[test]
+    fn few_tombstones_are_compacted_only_if_scans_skip_them() {
+        let dir = tempfile::tempdir().unwrap();
+        let index = RocksIndex::open(dir.path(), &RocksOptions::default()).unwrap();
+        write(&index, 3000, true);
+        index.flush().unwrap();
+        write(&index, 600, false);
+        settle(&index);
+        for _ in 0..20 {
+            assert_eq!(skips_of_a_scan(&index), 600);
+        }
+        settle(&index);
+        assert_eq!(skips_of_a_scan(&index), 0);
+    }
+
+    #[test]
+    fn an_idle_index_removes_dropped_buckets() {
+        let dir = tempfile::tempdir().unwrap();
+        let index = RocksIndex::open(dir.path(), &RocksOptions::default()).unwrap();
+        let row = |n: u32| (7, Bytes::from(n.to_string()), Bytes::from(vec![0; 2000]));
+        let mut set = WriteSet::default();
+        set.history.rows.extend((0..1000).map(row));
+        index.commit(set).unwrap();
+        index.flush().unwrap();
+        assert!(settle(&index) > 2_000_000);
+        let mut set = WriteSet::default();
+        set.history.dropped = 7..8;
+        index.commit(set).unwrap();
+        assert!(settle(&index) < 10_000);
+    }
+}

@@ -1,0 +1,80 @@
+//! Commits a large change as a table file, which RocksDB ingests atomically. A write batch and the memtable
+//! would each hold a copy of all its rows.
+
+use std::io::ErrorKind;
+
+use rocksdb::{IngestExternalFileOptions, SstFileWriter};
+
+use super::RocksIndex;
+use super::errors::engine_error;
+use super::write::{RecordSink, StateRecord, drain_into};
+use crate::index::{Index, IndexError, WriteSet};
+
+/// Name of the table file in the directory of the index, until RocksDB has ingested it.
+const STAGED_FILE: &str = "ingest.tmp";
+
+impl RecordSink for SstFileWriter<'_> {
+    fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<(), rocksdb::Error> {
+        match value {
+            Some(value) => self.put(key, value),
+            None => self.delete(key),
+        }
+    }
+
+    fn clear_range(&mut self, start: &[u8], end: &[u8]) -> Result<(), rocksdb::Error> {
+        self.delete_range(start, end)
+    }
+}
+
+impl RocksIndex {
+    /// Writes `records` and the rows of a large `set` atomically and durably. Returns false, and writes
+    /// nothing, if the set is small or the disk has no space for its file: a delete must work on a full disk.
+    pub(super) fn try_ingest(&self, records: &[StateRecord], set: &WriteSet) -> Result<bool, IndexError> {
+        let bytes =
+            set.entries.expanded_bytes() + set.history.rows.expanded_bytes() + set.system.expanded_bytes();
+        if bytes < self.flush_bytes / 4 || !self.has_space_for(bytes)? {
+            return Ok(false);
+        }
+        // The clone shares the packed rows.
+        match self.stage(records.to_vec(), &mut set.clone()) {
+            Ok(()) => {}
+            Err(IndexError::DiskFull { .. } | IndexError::NoSpace { .. }) => {
+                self.remove_staged_file()?;
+                return Ok(false);
+            }
+            Err(error) => return Err(error),
+        }
+        let mut options = IngestExternalFileOptions::default();
+        options.set_move_files(true);
+        let ingested = self
+            .db
+            .ingest_external_file_opts(&options, vec![self.dir.join(STAGED_FILE)]);
+        ingested.map_err(|error| engine_error("commit", &self.dir, &error))?;
+        Ok(true)
+    }
+
+    fn stage(&self, records: Vec<StateRecord>, set: &mut WriteSet) -> Result<(), IndexError> {
+        // A crash must not keep this commit without the earlier ones (I8).
+        self.flush()?;
+        self.remove_staged_file()?;
+        let failed = |error| engine_error("commit", &self.dir, &error);
+        let path = self.dir.join(STAGED_FILE);
+        let mut file = SstFileWriter::create(&self.options);
+        file.open(&path).map_err(failed)?;
+        drain_into(&mut file, records, set).map_err(failed)?;
+        file.finish().map_err(failed)
+    }
+
+    /// Removes the file of an interrupted commit. It may be a hard link to a live table file, so it must
+    /// never be overwritten.
+    pub(super) fn remove_staged_file(&self) -> Result<(), IndexError> {
+        match std::fs::remove_file(self.dir.join(STAGED_FILE)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(IndexError::Engine {
+                op: "cleanup",
+                dir: self.dir.clone(),
+                detail: format!("cannot remove {STAGED_FILE}: {error}"),
+            }),
+            _ => Ok(()),
+        }
+    }
+}
