@@ -276,11 +276,11 @@ fn del_splits_a_range_above_the_limit() {
     load(&server, rows);
     server.insert(&[("a0", "kept")]);
     let output = server.run(&["del", "--prefix", "a/", "--timeout", "120s"]);
-    output.is(0, "16385\n");
+    output.prints("16385\n");
     assert!(
         output.stderr.contains("not atomic\ndeleted 10000 keys so far"),
         "{}",
         output.stderr
     );
-    server.run(&["del", "--all", "--timeout", "120s"]).is(0, "1\n");
+    server.run(&["del", "--all", "--timeout", "120s"]).prints("1\n");
 }
