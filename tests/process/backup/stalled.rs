@@ -79,11 +79,7 @@ fn a_snapshot_and_the_log_continue_after_lost_connections() {
 }
 
 fn on_small_disk() -> (Cluster, LoopDisk) {
-    let options = [
-        "--history-bytes-max=8MiB",
-        "--space-floor-bytes=8MiB",
-        "--admission-timeout=15s",
-    ];
+    let options = ["--history-bytes-max=8MiB", "--space-floor-bytes=8MiB"];
     let mut cluster = with_small_segments(Cluster::new(1), &options);
     let disk = LoopDisk::new(cluster.root(), "disk", DISK_MIB).unwrap();
     cluster.nodes[0].dir = disk.data();

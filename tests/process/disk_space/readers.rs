@@ -23,11 +23,7 @@ const PUT_PAUSE: Duration = Duration::from_millis(10);
 const REVOKED: &str = "ending a reader that pins obsolete files";
 
 fn cluster() -> Cluster {
-    let options = [
-        "--space-floor-bytes=8MiB",
-        "--history-bytes-max=8MiB",
-        "--admission-timeout=15s",
-    ];
+    let options = ["--space-floor-bytes=8MiB", "--history-bytes-max=8MiB"];
     with_small_segments(Cluster::new(1), &options)
 }
 
