@@ -28,5 +28,6 @@ pub mod internals {
     pub use nezha_server::platform::{Accept, Accepted, Io, Platform, SimulatedNetwork, Transport};
 
     // The table of methods, and the limit of open files.
-    pub use nezha_server::{Ports, ROWS, raise_open_files_limit};
+    pub use nezha_server::{Ports, ROWS};
+    pub use nezha_store::data_dir::raise_open_files_limit;
 }

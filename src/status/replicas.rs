@@ -151,7 +151,10 @@ impl Replicas for Comparer {
         let hash = async |member: &Addressee| {
             let client = member.client(&self.hash_client);
             let (header, hash) = client.hash(&member.endpoint, request.clone()).await?;
-            member.check(&header, &hash.name).map(|()| hash)
+            member.check(&header, &hash.name).map(|()| HashResponse {
+                header: Some(header),
+                ..hash
+            })
         };
         join_all(self.members.iter().map(hash)).await
     }

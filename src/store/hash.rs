@@ -2,7 +2,9 @@
 //! hash, wherever their values are stored.
 
 use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::{BufMut, Bytes};
@@ -15,6 +17,7 @@ use crate::history::HistoryReader;
 use crate::index::{IndexEntry, IndexView, SYSTEM_END, ScanRange};
 use crate::read::pins::PinRevoked;
 use crate::read::super_version::SuperVersion;
+use crate::read::value_reader::{NO_VALUE, ValueReader};
 use crate::system::auth::token_key;
 use crate::txn::{Refusal, check_revision};
 
@@ -141,7 +144,7 @@ impl Store {
     /// returns false.
     ///
     /// Errors: `AlreadyApplied`, `NotApplied`, `Canceled`, `Revoked`; `Corruption` with file and offset.
-    /// Blocking: waits for the index and reads the range. Memory: one value.
+    /// Blocking: waits for the index and reads the range. Memory: a [`ValueReader`].
     pub fn hash(
         &self,
         options: &HashOptions,
@@ -182,7 +185,7 @@ impl Store {
 
 /// Hashes a view of the index of `super_version`, whatever its log index is.
 pub(crate) fn hash_view(
-    super_version: &SuperVersion,
+    super_version: &Arc<SuperVersion>,
     view: &dyn IndexView,
     options: &HashOptions,
     is_canceled: &dyn Fn() -> bool,
@@ -194,7 +197,8 @@ pub(crate) fn hash_view(
         ..RangeHash::default()
     };
     let mut hasher = RangeHasher {
-        super_version,
+        values: ValueReader::local(Arc::clone(super_version)),
+        pending: VecDeque::new(),
         options,
         is_canceled,
         hash: StateHash::default(),
@@ -213,8 +217,18 @@ pub(crate) fn hash_view(
     })
 }
 
+/// A key or a change that waits for its value.
+struct PendingRecord {
+    /// The bytes that are hashed before the record.
+    prefix: Vec<u8>,
+    /// False for a change without an old version, which has only its prefix.
+    has_entry: bool,
+}
+
 struct RangeHasher<'a> {
-    super_version: &'a SuperVersion,
+    values: ValueReader,
+    /// One item for each row in `values`.
+    pending: VecDeque<PendingRecord>,
     options: &'a HashOptions,
     is_canceled: &'a dyn Fn() -> bool,
     hash: StateHash,
@@ -228,7 +242,7 @@ impl RangeHasher<'_> {
             &options.range,
             self.result.revision,
             &mut |key, entry| {
-                added = self.add(&key, Some(&entry));
+                added = self.add(Vec::new(), &key, Some(&entry));
                 self.result.keys += 1;
                 self.result.bytes += (key.len() + entry.value_len()) as u64;
                 self.result.last_key = key;
@@ -240,7 +254,9 @@ impl RangeHasher<'_> {
             },
         );
         scanned.map_err(StoreError::from)?;
-        added
+        added?;
+        self.values.submit();
+        self.add_read_values()
     }
 
     fn add_history(&mut self, view: &dyn IndexView) -> Result<(), HashError> {
@@ -261,11 +277,11 @@ impl RangeHasher<'_> {
                 change.is_delete.into(),
                 change.key.len() as u64,
             ];
-            self.hash.sha.update(numbers.map(u64::to_le_bytes).as_flattened());
-            self.hash.sha.update(&change.key);
-            self.add(&change.key, change.old.as_ref())?;
+            let prefix = [numbers.map(u64::to_le_bytes).as_flattened(), &change.key[..]].concat();
+            self.add(prefix, &change.key, change.old.as_ref())?;
         }
-        Ok(())
+        self.values.submit();
+        self.add_read_values()
     }
 
     fn add_system(&mut self, view: &dyn IndexView, start: &[u8]) -> Result<(), HashError> {
@@ -291,15 +307,31 @@ impl RangeHasher<'_> {
         }
     }
 
-    fn add(&mut self, key: &[u8], entry: Option<&IndexEntry>) -> Result<(), HashError> {
+    /// Hashes `prefix` and the record of `entry`, as soon as its value and all earlier ones are read.
+    fn add(&mut self, prefix: Vec<u8>, key: &Bytes, entry: Option<&IndexEntry>) -> Result<(), HashError> {
         if (self.is_canceled)() {
             return Err(HashError::Canceled);
         }
-        if let Some(entry) = entry {
-            let value = (!self.options.keys_only)
-                .then(|| self.super_version.read_local(entry, key))
-                .transpose()?;
-            self.hash.add(key, entry, value.as_deref());
+        if self.options.keys_only {
+            self.hash.sha.update(prefix);
+            if let Some(entry) = entry {
+                self.hash.add(key, entry, None);
+            }
+            return Ok(());
+        }
+        let has_entry = entry.is_some();
+        self.pending.push_back(PendingRecord { prefix, has_entry });
+        self.values.push(key.clone(), entry.cloned().unwrap_or(NO_VALUE));
+        self.add_read_values()
+    }
+
+    fn add_read_values(&mut self) -> Result<(), HashError> {
+        while let Some(row) = self.values.pop()? {
+            let pending = self.pending.pop_front().expect("each row has an item");
+            self.hash.sha.update(pending.prefix);
+            if pending.has_entry {
+                self.hash.add(&row.key, &row.entry, Some(&row.value()[..]));
+            }
         }
         Ok(())
     }

@@ -49,17 +49,17 @@ pub use data_dir::disk_budget::{Disk, DiskBudget, MeasuredDisk, PendingWrite, Wr
 pub use error::{FatalCause, StoreError, caused_by_no_space};
 pub use executor::{BEFORE_EXIT, Executor, JoinError, SimulatedExecutor, Work, exit_process};
 pub use gc::obsolete_files::PinnedBy;
-pub use gc::segment_stats::StoreStats;
+pub use gc::segment_stats::{StoreActivity, StoreStats};
 pub use hash::{HashError, HashOptions};
 pub use index::KEY_BYTES_MAX;
 pub use index::consistency::{Inconsistency, LogFacts, check_order, check_segments};
-pub use marks::{CorruptFile, Difference, LastScrub, Marks};
+pub use marks::{CorruptFile, Difference, LastScrub, Marks, ScrubPosition};
 pub use read::children::{CHILDREN_BYTES_MAX, list_children};
 pub use read::cursor::{Cursor, KeyScan, PinnedView, Rest};
 pub use read::pins::{PinHandle, PinRevoked, ReaderPin, ReaderPins};
 pub use read::super_version::SuperVersion;
 pub use read::value_reader::{ValueReader, ValueRow};
-pub use snapshot::export::{export, export_with_hash, log_position};
+pub use snapshot::export::{export, export_bytes, export_with_hash, log_position};
 pub use snapshot::install::SnapshotInstall;
 pub use snapshot::pins::{SnapshotPin, SnapshotPins};
 pub use snapshot::stager::StagedSnapshot;
@@ -483,11 +483,12 @@ fn open_super_version(
     remote_records: &RemoteRecords,
 ) -> Result<SuperVersion, StoreError> {
     let values_dir = data.values_dir(number);
-    let values =
-        ValueSegments::open(data.fs(), &values_dir).map_err(|e| StoreError::values(&values_dir, e))?;
+    let values = ValueSegments::open(data.fs(), &values_dir, log.file_cache())
+        .map_err(|e| StoreError::values(&values_dir, e))?;
     let index = engine.open(&data.index_dir(number))?;
     Ok(SuperVersion {
         scanned_bytes: Arc::default(),
+        scanned_batches: Arc::default(),
         number,
         index,
         values: Arc::new(values),

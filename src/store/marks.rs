@@ -3,7 +3,8 @@
 //! A mark is durable, and stays until its cause is gone: `store/gc/repair.rs` clears corrupt files, and
 //! `tasks/replica_check.rs` clears a difference. An installed snapshot is a new store without marks.
 //!
-//! The file of the marks also has the time and the result of the last scrub.
+//! The file of the marks also has the time and the result of the last scrub, and the positions at which a
+//! scrub and the comparison of replicas continue after a restart. Version 0.3.0 ignores the positions.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -25,6 +26,8 @@ const FILES_MAX: usize = 1024;
 const NAMED_KEYS_MAX: usize = 10;
 /// Maximum length of a named key in bytes. The status of [`FILES_MAX`] files must fit into a message.
 const NAMED_KEY_BYTES_MAX: usize = 256;
+/// Maximum length of the key of a position in bytes. A truncated key only repeats some work.
+const POSITION_BYTES_MAX: usize = 128;
 
 /// A corrupt file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,6 +85,26 @@ pub struct LastScrub {
     pub corrupt_files: u64,
 }
 
+/// The progress of an unfinished scrub. It verifies the index, and then the segments.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScrubPosition {
+    /// Start of the scrub, in milliseconds since 1970.
+    pub started_ms: u64,
+    /// Bytes that it has read.
+    pub verified_bytes: u64,
+    /// Number of corrupt files before this position.
+    pub corrupt_files: u64,
+    /// The rows of the index before this stored key are verified.
+    pub index_key: Vec<u8>,
+    /// If set, the index and all segments with higher ids are verified, or are newer than the scrub.
+    pub segment: Option<u64>,
+}
+
+/// Returns the prefix of `key` that a position stores.
+pub(crate) fn position_key(key: &[u8]) -> &[u8] {
+    &key[..key.len().min(POSITION_BYTES_MAX)]
+}
+
 impl CorruptFile {
     /// Returns the id of the file, if it is a quarantined segment.
     pub fn segment(&self) -> Option<SegmentId> {
@@ -107,6 +130,10 @@ struct MarkList {
     corrupt_files: Vec<CorruptFile>,
     #[serde(default)]
     last_scrub: LastScrub,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    scrub_position: Option<ScrubPosition>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    comparison_start: Vec<u8>,
 }
 
 /// The marks of one store. Blocking: a change of the marks syncs a small file.
@@ -206,6 +233,35 @@ impl Marks {
             list.last_scrub = last_scrub;
             true
         });
+    }
+
+    /// Returns the saved position of an unfinished scrub.
+    pub fn scrub_position(&self) -> Option<ScrubPosition> {
+        self.list.lock().scrub_position.clone()
+    }
+
+    /// Saves the position of the running scrub; `None` at its end.
+    pub fn set_scrub_position(&self, position: Option<ScrubPosition>) {
+        self.change(|list| {
+            list.scrub_position = position;
+            true
+        });
+    }
+
+    /// Returns the key at which the comparison of replicas starts. A member that differs starts at the first
+    /// key, because only a whole pass may clear its mark.
+    pub fn comparison_start(&self) -> Bytes {
+        let list = self.list.lock();
+        if list.difference.is_some() {
+            return Bytes::new();
+        }
+        Bytes::copy_from_slice(&list.comparison_start)
+    }
+
+    /// Saves the key that the comparison of replicas has reached.
+    pub fn set_comparison_start(&self, key: &[u8]) {
+        let key = position_key(key);
+        self.change(|list| std::mem::replace(&mut list.comparison_start, key.to_vec()) != key);
     }
 
     /// Records the result of a repair of `segment`.

@@ -44,6 +44,7 @@ mod disk_space {
     mod history_space;
     mod readers;
     mod refused_writes;
+    mod snapshot_space;
     pub(crate) mod space;
 }
 

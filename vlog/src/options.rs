@@ -29,7 +29,7 @@ pub struct Options {
     pub uncached_group_bytes: u64,
     /// Limit of the cached offset tables of sealed segments. Bytes, default 32 MiB, 0 to 4 GiB.
     pub table_bytes: u64,
-    /// Limit of open segment files. Files, default 512, 4 to 65536.
+    /// Limit of the [`crate::Log::file_cache`]. Files, default 512, 4 to 65536.
     pub open_files: u64,
 }
 

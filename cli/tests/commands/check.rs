@@ -171,3 +171,30 @@ fn unreachable_member_stays_in_the_table() {
     );
     closed_endpoint().run(&["check", "replicas"]).is(3, "");
 }
+
+#[test]
+fn many_keys_are_compared_in_parts() {
+    let mut nodes = Fake::cluster(3);
+    for node in &nodes {
+        node.state.lock().rows = (0..100_004).map(|n| (format!("{n:06}"), "value")).collect();
+    }
+    let check = |node: &Fake| node.run(&["check", "replicas"]);
+    let output = check(&nodes[0]);
+    assert_eq!(output.code, Some(0), "{output:?}");
+    assert!(output.text().contains("up to 100: 100004 keys"), "{output:?}");
+    assert_eq!(nodes[0].calls(&["Hash"]).len(), 2);
+
+    // Each part has a majority, but the whole data has none.
+    remove(&nodes[1], "000007");
+    corrupt(&nodes[2], "100000");
+    assert_eq!(results(&check(&nodes[0]).words()), ["differs"; 3]);
+
+    // The other members continue without one that has failed.
+    drop(nodes.remove(1));
+    let output = check(&nodes[0]);
+    assert_eq!(results(&output.words()), ["differs", "unavailable", "differs"]);
+    assert!(
+        output.text().contains("First key that differs: 100000"),
+        "{output:?}"
+    );
+}

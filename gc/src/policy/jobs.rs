@@ -73,6 +73,7 @@ pub(super) fn next(
     match request {
         JobRequest::Automatic if !settings.is_automatic || state.worker.is_paused => None,
         JobRequest::Automatic if waits_for_reader => plan_empty(stats),
+        JobRequest::Automatic if state.lacks_snapshot_space() => plan(stats, usage, &limits.garbage_only()),
         JobRequest::Automatic if is_disk_short => plan(stats, usage, &limits.without_sorting()),
         JobRequest::Automatic => plan(stats, usage, limits),
         JobRequest::ManualRun(run) if is_disk_short => {

@@ -13,6 +13,7 @@
 //! | 3 | The history | The leader lowers its limit | `history.rs` |
 //! | 4 | Writers | They wait, and fail with `NO_SPACE` | the admission of the server |
 
+mod catch_up;
 mod history;
 mod jobs;
 mod pace;
@@ -23,9 +24,10 @@ mod tests;
 
 use std::time::Duration;
 
+pub use catch_up::CatchUp;
 pub use history::{HISTORY_BYTES_MIN, HistoryLimit};
 pub use jobs::{JobRequest, ManualRun};
-pub use pins::PurgePoint;
+pub use pins::{LONG_PIN, PurgePoint};
 pub use state::{
     ClusterDisks, HistoryUsage, JobReport, LocalDisk, LogHolder, LogPin, LogUsage, MemberDisk, Reader,
     Settings, State, Worker,
@@ -54,11 +56,10 @@ pub struct Decisions {
     pub stops_full_job: bool,
     /// The rate limit of gc: a job pauses for this many seconds per second of work.
     pub pause_ratio: f64,
-    /// Jobs may purge the log up to this point.
+    /// Jobs may purge the log up to this point. Without a job the log stays, because it has the values.
     pub purge_point: PurgePoint,
-    /// The log must be purged even without a job. A new member then receives a snapshot, and not all writes
-    /// since the first one.
-    pub purges_log: bool,
+    /// An incoming snapshot lacks space, and gc cannot free any more.
+    pub is_gc_exhausted: bool,
     /// Ids of the readers that lose their pins.
     pub revoked_readers: Vec<u64>,
     /// The limit of the history that the leader must propose, in bytes; 0 switches the history off.
@@ -86,13 +87,21 @@ struct Carried {
     rates: pace::Rates,
     writer_share: pace::WriterShare,
     applied: pins::RecentlyApplied,
+    catch_ups: catch_up::CatchUps,
     reader_wait: pins::ReaderWait,
     history: history::Trend,
     /// The store needs gc, but the planner has found no job.
     lacks_job: bool,
+    /// An incoming snapshot lacks space, and the planner has found no garbage.
+    lacks_garbage: bool,
 }
 
 impl Decisions {
+    /// Returns the followers of this leader that catch up from its log.
+    pub fn catch_ups(&self) -> Vec<CatchUp> {
+        self.carried.catch_ups.report()
+    }
+
     /// Returns the recent rate of writes, in bytes per second.
     pub fn write_rate(&self) -> u64 {
         self.carried.rates.write_rate() as u64
@@ -113,7 +122,15 @@ pub fn decide(settings: &Settings, mut state: State, previous: &Decisions) -> De
 
     let lagging_below = carried.applied.update(&state);
     let expected_bytes = (carried.rates.write_rate() * LEAD_TIME.as_secs_f64()) as u64;
-    let pins = pins::decide(settings, &state, &limits, expected_bytes, lagging_below);
+    carried.catch_ups.update(settings, &state);
+    let pins = pins::decide(
+        settings,
+        &state,
+        &limits,
+        &carried.catch_ups,
+        expected_bytes,
+        lagging_below,
+    );
     pins.purge_point.exclude_later_segments(&mut state);
     let waits_for_reader = carried.reader_wait.update(&state);
 
@@ -133,7 +150,12 @@ pub fn decide(settings: &Settings, mut state: State, previous: &Decisions) -> De
     if matches!(state.worker.request, Some(JobRequest::Automatic)) {
         carried.reader_wait.record_plan(job.as_ref());
         carried.lacks_job = job.is_none() && pressure.needs_gc();
+        carried.lacks_garbage = job.is_none() && state.obsolete_bytes == 0 && pins.revoked_readers.is_empty();
     }
+    let lacks_snapshot_space = state.lacks_snapshot_space();
+    carried.lacks_garbage &= lacks_snapshot_space;
+    let can_free_more = is_enabled && !state.worker.has_failed && !carried.lacks_garbage;
+    let seals_for_snapshot = lacks_snapshot_space && state.active_garbage_bytes >= SEALED_GARBAGE_MIN;
 
     let runs_full_job = running.is_some_and(|job| job.reason == GcReason::Full);
     let has_long_reader = pins::long_readers(&state).next().is_some();
@@ -141,8 +163,6 @@ pub fn decide(settings: &Settings, mut state: State, previous: &Decisions) -> De
     let is_gc_working = is_enabled && !is_blocked;
     carried.writer_share.update(&pressure, change, is_gc_working);
     let gc_rate = carried.rates.gc_rate(running).filter(|_| is_gc_working);
-    let PurgePoint { index, bytes, .. } = pins.purge_point;
-    let is_log_long = index > state.log.purged && bytes > settings.lagging_log_bytes_max;
     let has_active_garbage =
         state.active_garbage_bytes >= SEALED_GARBAGE_MIN.max(pressure.allowed_bytes() / 2);
     let waiting_bytes = if waits_for_reader { pins.eligible_bytes } else { 0 };
@@ -151,10 +171,10 @@ pub fn decide(settings: &Settings, mut state: State, previous: &Decisions) -> De
         job,
         is_job_postponed,
         stops_full_job: limits.available_bytes <= expected_bytes,
-        seals_log: is_enabled && pressure.needs_gc() && has_active_garbage,
+        seals_log: is_enabled && (seals_for_snapshot || pressure.needs_gc() && has_active_garbage),
         pause_ratio: carried.rates.pause_ratio(&pressure, state.now),
         purge_point: pins.purge_point,
-        purges_log: is_enabled && is_log_long,
+        is_gc_exhausted: lacks_snapshot_space && !can_free_more,
         revoked_readers: pins.revoked_readers,
         history_bytes_max: carried.history.limit(settings.history, &state),
         write_pace: gc_rate.and_then(|rate| carried.writer_share.pace(rate)),

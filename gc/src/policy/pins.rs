@@ -5,12 +5,13 @@ use std::time::{Duration, Instant};
 
 use nezha_vlog::SegmentId;
 
+use super::catch_up::CatchUps;
 use super::jobs::JobRequest;
 use super::state::{LogHolder, LogPin, LogUsage, Reader, Settings, State};
 use crate::plan::{GARBAGE_PER_MILLE_MIN, GcJob, Limits, pressure};
 
 /// A reader is long, and a member lags, after this time. Younger pins never end.
-const LONG_PIN: Duration = Duration::from_secs(5);
+pub const LONG_PIN: Duration = Duration::from_secs(5);
 
 /// The last log entry that may be purged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -19,8 +20,6 @@ pub struct PurgePoint {
     pub index: u64,
     /// The holder of the pin that keeps the next entry.
     pub holder: Option<LogHolder>,
-    /// Size of the entries that a purge would remove, in bytes.
-    pub(super) bytes: u64,
 }
 
 impl PurgePoint {
@@ -30,7 +29,6 @@ impl PurgePoint {
         PurgePoint {
             index: index.min(log.applied),
             holder: first.map(|pin| pin.holder),
-            bytes: log.bytes.saturating_sub(first.map_or(0, |pin| pin.bytes)),
         }
     }
 
@@ -92,16 +90,18 @@ pub(super) fn decide(
     settings: &Settings,
     state: &State,
     limits: &Limits,
+    catch_ups: &CatchUps,
     expected_bytes: u64,
     lagging_below: u64,
 ) -> Pins {
     let State { log, disk, .. } = state;
     // Gc needs space for one job, and clients continue to write until this job ends.
     let lead_bytes = disk.needed_bytes.max(2 * limits.segment_bytes) + expected_bytes;
+    let left_after = |freed| disk.available_after(freed).saturating_sub(state.snapshot_bytes);
     // Pins that keep less than the space that is left are not the cause of a shortage.
-    let must_yield = |pinned: u64, unpinned| disk.available_after(unpinned) < pinned.min(lead_bytes);
+    let must_yield = |pinned: u64, unpinned| left_after(unpinned) < pinned.min(lead_bytes);
 
-    let log_pins = valid_log_pins(settings, state, limits);
+    let log_pins = valid_log_pins(settings, state, limits, catch_ups);
     let mut purge_point = PurgePoint::before(log, log_pins.iter());
     let mut garbage = Garbage::of(state, &purge_point);
     let is_requested = !matches!(state.worker.request, None | Some(JobRequest::Automatic));
@@ -128,18 +128,21 @@ pub(super) fn decide(
 }
 
 /// Returns the pins that are within their limits, and whose entries still exist.
-fn valid_log_pins(settings: &Settings, state: &State, limits: &Limits) -> Vec<LogPin> {
+fn valid_log_pins(settings: &Settings, state: &State, limits: &Limits, catch_ups: &CatchUps) -> Vec<LogPin> {
     let (log, bytes_max) = (&state.log, settings.lagging_log_bytes_max);
     let pressure = pressure(&[], state.usage, limits);
     let mut backup_bytes_max = bytes_max.min(limits.available_bytes);
     if settings.is_automatic {
         backup_bytes_max = backup_bytes_max.min((pressure.limit_bytes - pressure.live_bytes) / 2);
     }
+    let garbage = |pin: &LogPin| Garbage::of(state, &PurgePoint::before(log, std::iter::once(pin))).in_log;
+    let may_lag =
+        |pin: &LogPin| pin.bytes <= bytes_max || catch_ups.has_progress(pin) || garbage(pin) <= bytes_max;
     let is_valid = |pin: &LogPin| match pin.holder {
         // This pin stands for several members, and some of them may need only later entries.
-        LogHolder::Leader => pin.bytes <= bytes_max,
+        LogHolder::Leader => may_lag(pin),
         _ if pin.index < log.purged => false,
-        LogHolder::Member(_) => pin.bytes <= bytes_max || is_needed(log, pin.holder),
+        LogHolder::Member(_) => may_lag(pin) || is_needed(log, pin.holder),
         LogHolder::Snapshot(_) => true,
         LogHolder::Backup => pin.bytes <= backup_bytes_max,
     };

@@ -13,7 +13,7 @@ use crate::plan::{GcReason, Limits, SegmentStat, Usage};
 pub struct Settings {
     /// Gc starts jobs without a request. Otherwise the store has no space limit.
     pub is_automatic: bool,
-    /// Longest log that is kept for a member that no majority needs, or for a backup.
+    /// Most garbage that the log keeps for a member without progress, and the longest log for a backup.
     pub lagging_log_bytes_max: u64,
     /// Limit of the history on large disks.
     pub history: HistoryLimit,
@@ -38,6 +38,8 @@ pub struct State {
     pub data_bytes: u64,
     /// Sum of all writes to the log since the start of the process.
     pub written_bytes: u64,
+    /// Disk space for which an incoming snapshot waits; 0: none.
+    pub snapshot_bytes: u64,
     /// The disk of this member.
     pub disk: LocalDisk,
     /// The history.
@@ -48,6 +50,13 @@ pub struct State {
     pub readers: Vec<Reader>,
     /// The gc worker.
     pub worker: Worker,
+}
+
+impl State {
+    /// Whether an incoming snapshot does not fit next to the store.
+    pub(super) fn lacks_snapshot_space(&self) -> bool {
+        self.snapshot_bytes > self.disk.available_after(0)
+    }
 }
 
 /// The disk of this member.
@@ -101,14 +110,12 @@ pub struct MemberDisk {
 }
 
 /// The Raft log, and the members and backups that need it.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogUsage {
     /// Index of the last purged entry; 0: none.
     pub purged: u64,
     /// Index of the last applied entry. It must be measured before [`State::segments`].
     pub applied: u64,
-    /// Size of the entries that are not purged.
-    pub bytes: u64,
     /// Each sealed log segment with the index of its last entry, oldest first.
     pub segment_ends: Vec<(SegmentId, u64)>,
     /// The pins, in any order.

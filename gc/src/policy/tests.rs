@@ -37,6 +37,7 @@ fn member(available_mib: u64) -> State {
         active_garbage_bytes: 0,
         data_bytes: 0,
         written_bytes: 0,
+        snapshot_bytes: 0,
         disk: LocalDisk {
             free_bytes: (20 + available_mib) * MIB,
             needed_bytes: 20 * MIB,
@@ -56,7 +57,7 @@ fn member(available_mib: u64) -> State {
 fn settings() -> Settings {
     Settings {
         is_automatic: true,
-        lagging_log_bytes_max: 85 * MIB,
+        lagging_log_bytes_max: 42 * MIB,
         ..Settings::default()
     }
 }
@@ -87,14 +88,68 @@ fn the_log_stays_for_its_holders_until_a_limit_or_the_disk_ends_it() {
         ("a follower that lags", Leader, 12, LARGE, [10, 10]),
         ("a transfer has no limit", Snapshot(Some(3)), 1, LARGE, [1, 1]),
         ("a transfer on a short disk", Snapshot(Some(3)), 1, 0, [1, 10]),
-        ("a backup", Backup, 2, LARGE, [2, 2]),
-        ("a backup yields early", Backup, 2, 70, [10, 10]),
+        ("a backup", Backup, 6, LARGE, [6, 6]),
+        ("live values count for a backup", Backup, 5, LARGE, [10, 10]),
+        ("a backup yields early", Backup, 6, 35, [10, 10]),
     ] {
         let mut state = member(available_mib);
         let bytes = 10u64.saturating_sub(index) * 10 * MIB;
         state.log.pins.push(LogPin { holder, index, bytes });
         let found = decide_at(&state, [0, 1]).map(|decisions| decisions.purge_point.index);
         assert_eq!(found, expected, "{case}");
+    }
+}
+
+#[test]
+fn the_log_stays_beyond_the_limit_while_a_member_makes_progress() {
+    let settings = Settings {
+        lagging_log_bytes_max: MIB,
+        ..settings()
+    };
+    for holder in [LogHolder::Member(3), LogHolder::Leader] {
+        let (start, mut previous) = (member(LARGE), Decisions::default());
+        let steps = [(0, 1), (1, 2), (60, 2), (61, 3), (120, 3), (121, 3)].map(|(seconds, index)| {
+            let mut state = start.clone();
+            state.now += Duration::from_secs(seconds);
+            let bytes = (10 - index) * 10 * MIB;
+            state.log.pins.push(LogPin { holder, index, bytes });
+            previous = decide(&settings, state, &previous);
+            previous.clone()
+        });
+        let expected = (holder != LogHolder::Leader).then_some(CatchUp {
+            member: 3,
+            missing_bytes: 70 * MIB,
+            gained_bytes: 10 * MIB,
+            elapsed: Duration::from_mins(1),
+        });
+        assert_eq!(steps[3].catch_ups().pop(), expected);
+        assert_eq!(steps.map(|step| step.purge_point.index), [10, 2, 2, 3, 3, 10]);
+    }
+}
+
+#[test]
+fn gc_frees_space_for_a_snapshot_until_it_is_exhausted() {
+    // Whether gc has a job, and whether it is exhausted.
+    for (case, snapshot_mib, live_mib, is_paused, expected) in [
+        ("it fits", 1000, 8, false, (false, false)),
+        ("garbage", 1001, 8, false, (true, false)),
+        ("no garbage", 1001, 10, false, (false, true)),
+        ("gc is paused", 1001, 8, true, (false, true)),
+    ] {
+        let mut state = member(1000);
+        for stat in &mut state.segments {
+            stat.live_bytes = live_mib * MIB;
+        }
+        state.usage.live_bytes = 10 * live_mib * MIB;
+        state.snapshot_bytes = snapshot_mib * MIB;
+        state.worker.is_paused = is_paused;
+        state.worker.request = Some(JobRequest::Automatic);
+        let [decisions] = decide_at(&state, [0]);
+        assert_eq!(
+            (decisions.job.is_some(), decisions.is_gc_exhausted),
+            expected,
+            "{case}"
+        );
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nezha_vlog::fs::{Fs, create_dir_durable};
+use nezha_vlog::fs::{FileCache, Fs, create_dir_durable};
 use nezha_vlog::{SegmentBytes, SegmentId, ValueRef};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
@@ -18,6 +18,7 @@ use super::reader::ValueSegment;
 #[derive(Debug)]
 pub struct ValueSegments {
     fs: Arc<dyn Fs>,
+    cache: FileCache,
     dir: PathBuf,
     by_id: RwLock<BTreeMap<SegmentId, Arc<ValueSegment>>>,
 }
@@ -27,7 +28,7 @@ impl ValueSegments {
     ///
     /// Errors: `Corruption`, `UnknownVersion` or `UnexpectedFile` for the first file that is not a valid
     /// segment; `Io`. Blocking: reads header and trailer of each segment.
-    pub fn open(fs: &Arc<dyn Fs>, dir: &Path) -> Result<ValueSegments, Error> {
+    pub fn open(fs: &Arc<dyn Fs>, dir: &Path, cache: &FileCache) -> Result<ValueSegments, Error> {
         create_dir_durable(fs.as_ref(), dir).map_err(Error::io("create", dir))?;
         for name in fs.list(dir).map_err(Error::io("list", dir))? {
             if is_temporary(&name) {
@@ -35,12 +36,12 @@ impl ValueSegments {
                 fs.remove(&path).map_err(Error::io("remove", &path))?;
             }
         }
-        ValueSegments::open_read_only(fs, dir)
+        ValueSegments::open_read_only(fs, dir, cache)
     }
 
     /// Opens all segments in `dir` without changing anything. Ignores incomplete ones.
-    pub fn open_read_only(fs: &Arc<dyn Fs>, dir: &Path) -> Result<ValueSegments, Error> {
-        let (segments, unreadable) = ValueSegments::open_each(fs, dir)?;
+    pub fn open_read_only(fs: &Arc<dyn Fs>, dir: &Path, cache: &FileCache) -> Result<ValueSegments, Error> {
+        let (segments, unreadable) = ValueSegments::open_each(fs, dir, cache)?;
         match unreadable.into_iter().next() {
             Some(error) => Err(error),
             None => Ok(segments),
@@ -49,7 +50,11 @@ impl ValueSegments {
 
     /// Opens all valid segments in `dir` without changing anything, and returns an error for each invalid
     /// file.
-    pub fn open_each(fs: &Arc<dyn Fs>, dir: &Path) -> Result<(ValueSegments, Vec<Error>), Error> {
+    pub fn open_each(
+        fs: &Arc<dyn Fs>,
+        dir: &Path,
+        cache: &FileCache,
+    ) -> Result<(ValueSegments, Vec<Error>), Error> {
         let mut by_id = BTreeMap::new();
         let mut unreadable = Vec::new();
         for name in fs.list(dir).map_err(Error::io("list", dir))? {
@@ -59,7 +64,7 @@ impl ValueSegments {
             let path = dir.join(&name);
             let opened = match format::parse_file_name(&name) {
                 Some((level, id)) => {
-                    ValueSegment::open(fs.as_ref(), path, level, id).map(|segment| (id, segment))
+                    ValueSegment::open(fs, cache, path, level, id).map(|segment| (id, segment))
                 }
                 None => Err(Error::UnexpectedFile { path }),
             };
@@ -71,6 +76,7 @@ impl ValueSegments {
         Ok((
             ValueSegments {
                 fs: fs.clone(),
+                cache: cache.clone(),
                 dir: dir.to_path_buf(),
                 by_id: RwLock::new(by_id),
             },
@@ -98,7 +104,7 @@ impl ValueSegments {
     /// Errors: as [`ValueSegments::open`]. Blocking: reads header and trailer of the segment.
     pub fn add(&self, level: u8, id: SegmentId) -> Result<(), Error> {
         let path = self.dir.join(format::file_name(level, id));
-        let segment = ValueSegment::open(self.fs.as_ref(), path, level, id)?;
+        let segment = ValueSegment::open(&self.fs, &self.cache, path, level, id)?;
         self.write().insert(id, Arc::new(segment));
         Ok(())
     }
@@ -138,7 +144,8 @@ impl ValueSegments {
         self.segment_of(at)?.read_value(at, key, log_index)
     }
 
-    /// Reads a value as `read_value`, but only from memory. Returns `None` instead of waiting for the disk.
+    /// Reads a value as `read_value`, but only from memory. Returns `None` instead of opening the file or
+    /// waiting for the disk.
     pub fn try_read_value(&self, at: ValueRef, key: &[u8], log_index: u64) -> Result<Option<Bytes>, Error> {
         self.segment_of(at)?.try_read_value(at, key, log_index)
     }
@@ -159,10 +166,10 @@ impl ValueSegments {
         self.segment_of(at)?.read_record(at, key, log_index)
     }
 
-    /// Opens a segment for reading many of its records. Errors: `NoSuchSegment`.
+    /// Opens a segment for reading many of its records. Errors: `NoSuchSegment`; `Io`. Blocking.
     pub fn segment_bytes(&self, id: SegmentId) -> Result<SegmentBytes, Error> {
         let segment = self.get(id).ok_or(Error::NoSuchSegment(id))?;
-        Ok(segment.bytes())
+        segment.bytes()
     }
 
     fn segment_of(&self, at: ValueRef) -> Result<Arc<ValueSegment>, Error> {

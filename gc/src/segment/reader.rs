@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
 use nezha_vlog::format::RECORD_HEADER_LEN;
-use nezha_vlog::fs::{File, Fs};
+use nezha_vlog::fs::{CachedFile, File, FileCache, Fs};
 use nezha_vlog::{
     DecodeError, Record, SegmentBytes, SegmentId, ValueRef, decode_record, record_len, verify_record,
 };
@@ -31,11 +31,13 @@ pub struct ValueSegmentSummary {
     pub file_bytes: u64,
 }
 
-/// A complete value segment, open for reading. It stays readable after its file is deleted.
+/// A complete value segment. A read opens its file again if the cache has closed it, so the file must stay
+/// while it has readers (I5).
 #[derive(Debug)]
 pub struct ValueSegment {
     path: PathBuf,
-    file: Arc<dyn File>,
+    fs: Arc<dyn Fs>,
+    file: CachedFile,
     trailer: Trailer,
     /// First and last key. Read on first use.
     keys: OnceLock<(Bytes, Bytes)>,
@@ -43,22 +45,32 @@ pub struct ValueSegment {
 
 impl ValueSegment {
     /// Opens the segment at `path`. `level` and `id` are from the file name. Reads header and trailer only.
-    pub(crate) fn open(fs: &dyn Fs, path: PathBuf, level: u8, id: SegmentId) -> Result<ValueSegment, Error> {
+    pub(crate) fn open(
+        fs: &Arc<dyn Fs>,
+        cache: &FileCache,
+        path: PathBuf,
+        level: u8,
+        id: SegmentId,
+    ) -> Result<ValueSegment, Error> {
         let file = fs.open(&path).map_err(Error::io("open", &path))?;
-        ValueSegment::from_file(file, path, level, id)
+        ValueSegment::from_file(fs, cache, file, path, level, id)
     }
 
     /// Opens the segment again, for a [`ValueSegment::walk`] that bypasses the page cache. Verifies header
     /// and trailer.
-    pub fn reopen_uncached(&self, fs: &dyn Fs) -> Result<ValueSegment, Error> {
+    pub fn reopen_uncached(&self) -> Result<ValueSegment, Error> {
         let Header { id, level } = self.trailer.header;
-        let file = fs
+        let file = self
+            .fs
             .open_uncached(&self.path)
             .map_err(Error::io("open", &self.path))?;
-        ValueSegment::from_file(file, self.path.clone(), level, id)
+        // Its own cache never closes the file.
+        ValueSegment::from_file(&self.fs, &FileCache::new(1), file, self.path.clone(), level, id)
     }
 
     fn from_file(
+        fs: &Arc<dyn Fs>,
+        cache: &FileCache,
         file: Arc<dyn File>,
         path: PathBuf,
         level: u8,
@@ -111,14 +123,31 @@ impl ValueSegment {
             };
             return Err(Error::corruption(&path, at)(reason));
         }
-        // Readahead would read megabytes more for each get and each short scan. Long scans enable it.
-        file.no_readahead();
-        Ok(ValueSegment {
+        let segment = ValueSegment {
             path,
-            file,
+            fs: fs.clone(),
+            file: cache.new_file(),
             trailer,
             keys: OnceLock::new(),
-        })
+        };
+        segment.cache_file(file);
+        Ok(segment)
+    }
+
+    /// Returns the file. Each read verifies its bytes, and so detects a replaced file. Blocking: may open it.
+    fn file(&self) -> Result<Arc<dyn File>, Error> {
+        if let Some(file) = self.file.get() {
+            return Ok(file);
+        }
+        let file = self.fs.open(&self.path).map_err(Error::io("open", &self.path))?;
+        self.cache_file(file.clone());
+        Ok(file)
+    }
+
+    fn cache_file(&self, file: Arc<dyn File>) {
+        // Readahead would read megabytes more for each get and each short scan. Long scans enable it.
+        file.no_readahead();
+        self.file.set(file);
     }
 
     /// Returns id, level and size of the segment.
@@ -192,9 +221,11 @@ impl ValueSegment {
         key: &[u8],
         log_index: u64,
     ) -> Result<Option<Bytes>, Error> {
+        let Some(file) = self.file.get() else {
+            return Ok(None);
+        };
         let mut bytes = self.zeroed(at.offset, self.record_len(at, key)?)?;
-        let read = self
-            .file
+        let read = file
             .try_read_at(&mut bytes, at.offset)
             .map_err(Error::io("read", &self.path))?;
         // After a short read, the rest is not in memory.
@@ -233,8 +264,8 @@ impl ValueSegment {
     }
 
     /// Returns the open file for reading many records.
-    pub(crate) fn bytes(&self) -> SegmentBytes {
-        SegmentBytes::new(Arc::clone(&self.file))
+    pub(crate) fn bytes(&self) -> Result<SegmentBytes, Error> {
+        self.file().map(SegmentBytes::new)
     }
 
     /// Reads and verifies the whole segment, and calls `visit` with each record, in order.
@@ -316,7 +347,7 @@ impl ValueSegment {
 
     fn read(&self, offset: u64, len: u64) -> Result<Bytes, Error> {
         let mut bytes = self.zeroed(offset, len)?;
-        self.file
+        self.file()?
             .read_exact_at(&mut bytes, offset)
             .map_err(Error::io("read", &self.path))?;
         Ok(bytes.freeze())
@@ -397,7 +428,7 @@ impl RecordReader<'_> {
         self.buffer = self.segment.read(self.offset, left.min(BUFFER_BYTES.max(len)))?;
         let rest = left - self.buffer.len() as u64;
         let next = self.offset + self.buffer.len() as u64;
-        self.segment.file.prefetch(next, rest.min(BUFFER_BYTES));
+        self.segment.file()?.prefetch(next, rest.min(BUFFER_BYTES));
         Ok(())
     }
 }

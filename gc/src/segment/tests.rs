@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nezha_vlog::fs::{CrashFs, Fs, FsOperation, InjectedError, OsFs};
+use nezha_vlog::fs::{CrashFs, FileCache, Fs, FsOperation, InjectedError, OsFs};
 use nezha_vlog::{DecodeError, SegmentId, ValueRef, encode_record};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -19,6 +19,10 @@ const LEVEL: u8 = 2;
 
 fn os() -> Arc<dyn Fs> {
     Arc::new(OsFs)
+}
+
+fn cache() -> FileCache {
+    FileCache::new(2)
 }
 
 /// Key, value and log index of each record.
@@ -117,7 +121,7 @@ fn every_record_is_read_back() {
         let refs = write(&fs, dir.path(), id, &rows).unwrap();
         all.push((id, rows, refs));
     }
-    let segments = ValueSegments::open(&fs, dir.path()).unwrap();
+    let segments = ValueSegments::open(&fs, dir.path(), &cache()).unwrap();
     segments.verify().unwrap();
     for (id, rows, refs) in &all {
         let segment = segments.get(*id).unwrap();
@@ -169,7 +173,7 @@ fn every_record_is_read_back() {
 fn reading_a_wrong_key_log_index_or_offset_is_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let refs = write(&os(), dir.path(), SegmentId::value_segment(1), &small_rows()).unwrap();
-    let segments = ValueSegments::open(&os(), dir.path()).unwrap();
+    let segments = ValueSegments::open(&os(), dir.path(), &cache()).unwrap();
     let offset_of = |result: Result<Bytes, Error>| match result {
         Err(Error::Corruption { offset, .. }) => offset,
         other => panic!("{other:?}"),
@@ -211,7 +215,7 @@ fn every_truncation_and_flipped_bit_is_detected() {
     let whole = fs::read(&path).unwrap();
     let check = |bytes: &[u8], what: String| {
         fs::write(&path, bytes).unwrap();
-        let segments = match ValueSegments::open(&os(), dir.path()) {
+        let segments = match ValueSegments::open(&os(), dir.path(), &cache()) {
             Ok(segments) => segments,
             Err(Error::Corruption { path: corrupt, .. }) => return assert_eq!(corrupt, path, "{what}"),
             Err(other) => panic!("{what}: {other}"),
@@ -249,7 +253,7 @@ fn an_unknown_format_version_is_reported() {
     let crc = crc32fast::hash(&bytes[..12]);
     bytes[12..16].copy_from_slice(&crc.to_le_bytes());
     fs::write(&path, bytes).unwrap();
-    let error = ValueSegments::open(&os(), dir.path()).unwrap_err();
+    let error = ValueSegments::open(&os(), dir.path(), &cache()).unwrap_err();
     assert!(
         matches!(
             error,
@@ -272,7 +276,7 @@ fn a_renamed_segment_is_rejected() {
     for (level, id) in [(LEVEL, SegmentId::value_segment(2)), (LEVEL - 1, id)] {
         let other = tempfile::tempdir().unwrap();
         fs::copy(&path, other.path().join(format::file_name(level, id))).unwrap();
-        let error = ValueSegments::open(&os(), other.path()).unwrap_err();
+        let error = ValueSegments::open(&os(), other.path(), &cache()).unwrap_err();
         assert!(
             matches!(
                 error,
@@ -294,7 +298,7 @@ fn open_removes_incomplete_segments_and_rejects_unexpected_files() {
     drop(writer);
     let names = || fs::read_dir(dir.path()).unwrap().count();
     assert_eq!(
-        ValueSegments::open_read_only(&os(), dir.path())
+        ValueSegments::open_read_only(&os(), dir.path(), &cache())
             .unwrap()
             .segments()
             .len(),
@@ -302,13 +306,16 @@ fn open_removes_incomplete_segments_and_rejects_unexpected_files() {
     );
     assert_eq!(names(), 1, "open_read_only changes nothing");
     assert_eq!(
-        ValueSegments::open(&os(), dir.path()).unwrap().segments().len(),
+        ValueSegments::open(&os(), dir.path(), &cache())
+            .unwrap()
+            .segments()
+            .len(),
         0
     );
     assert_eq!(names(), 0);
     fs::write(dir.path().join("notes.txt"), "x").unwrap();
     assert!(matches!(
-        ValueSegments::open(&os(), dir.path()),
+        ValueSegments::open(&os(), dir.path(), &cache()),
         Err(Error::UnexpectedFile { .. })
     ));
 }
@@ -333,7 +340,10 @@ fn invalid_records_are_rejected() {
     assert!(matches!(writer.append(&delete), Err(Error::Malformed(_))));
     writer.append(&encode_record(4, b"n", b"")).unwrap();
     writer.finish().unwrap();
-    ValueSegments::open(&os(), dir.path()).unwrap().verify().unwrap();
+    ValueSegments::open(&os(), dir.path(), &cache())
+        .unwrap()
+        .verify()
+        .unwrap();
 }
 
 #[test]
@@ -349,7 +359,7 @@ fn after_a_crash_the_segment_is_complete_or_missing() {
         let written = write(&fs, dir, id, &small_rows());
         for seed in 0..8 {
             let fs: Arc<dyn Fs> = Arc::new(disk.crash(seed));
-            let segments = ValueSegments::open(&fs, dir).unwrap();
+            let segments = ValueSegments::open(&fs, dir, &cache()).unwrap();
             assert!(
                 fs.list(dir).unwrap().len() <= 1,
                 "incomplete segments at step {steps}"
@@ -389,5 +399,8 @@ fn a_full_disk_is_an_error_and_leaves_no_segment() {
         matches!(&error, Error::Io { source, .. } if source.kind() == std::io::ErrorKind::StorageFull),
         "{error}"
     );
-    assert_eq!(ValueSegments::open(&fs, dir).unwrap().segments().len(), 0);
+    assert_eq!(
+        ValueSegments::open(&fs, dir, &cache()).unwrap().segments().len(),
+        0
+    );
 }

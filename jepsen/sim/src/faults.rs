@@ -11,7 +11,7 @@ use crate::env::firewall;
 use crate::env::host::Bootstrap;
 use crate::env::net::{self, client_addr};
 use crate::operator::Request;
-use crate::plan::{self, CrashKind, DiskSpeed, Fault, Target};
+use crate::plan::{self, AdminCall, CrashKind, DiskSpeed, Fault, Target};
 use crate::runner::{Runner, Scheduled};
 
 /// Free bytes of a full disk.
@@ -290,6 +290,11 @@ impl Runner<'_> {
     /// Requests that a new member is added.
     fn join(&mut self) {
         self.named += 1;
+        // Every second new member needs a snapshot, even if gc has not purged the log yet.
+        if let Some(leader) = self.leader().filter(|_| self.named.is_multiple_of(2)) {
+            let endpoint = client_addr(&self.hosts[leader].name);
+            self.operator.push(Request::Admin(AdminCall::Purge, endpoint));
+        }
         self.operator.push(Request::Add(format!("n{}", self.named)));
     }
 
@@ -319,7 +324,7 @@ impl Runner<'_> {
             let members = self.members().map(|host| host.name.clone()).collect();
             let seed = self.rng.random();
             self.add(&name, Bootstrap::Joiner(members), seed);
-            // A new member first receives and installs a snapshot: half of them lose power during it.
+            // Half of the new members lose power while they catch up, usually from a snapshot.
             if !self.is_healed && self.rng.random_ratio(1, 2) {
                 let position = self.hosts.len() - 1;
                 let point = plan::power_cut_point(&mut self.rng);

@@ -51,10 +51,10 @@ fn find_lost(store: &Store, original_log_dir: &File) -> Option<PathBuf> {
 /// Returns the live store and the active log segment. Other members can repair older segments.
 fn written_paths(store: &Store) -> Vec<PathBuf> {
     let data = store.data();
-    let active = store.log().segments().pop();
-    let mut paths = vec![data.store_dir(store.super_version().number())];
-    paths.extend(active.map(|segment| segment_path(&data.log_dir(), segment.id)));
-    paths
+    vec![
+        data.store_dir(store.super_version().number()),
+        segment_path(&data.log_dir(), store.log().active_segment()),
+    ]
 }
 
 /// Whether `path` no longer leads to `original`. No other file receives its inode while it is open.

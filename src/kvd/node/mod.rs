@@ -138,7 +138,7 @@ impl Node {
         };
         let peer_port = PeerPort::new(&config, caller.clone(), incarnation, contents);
         let certificates = Certificates::new(client_tls.clone(), peer_tls.clone());
-        let open_files = nezha_server::raise_open_files_limit();
+        let open_files = nezha_store::data_dir::FileBudget::of_process();
         let (mut client_limits, peer_limits) =
             nezha_server::port_limits(open_files, config.client_memory_bytes);
         if let Some(streams) = config.etcd.streams_max {

@@ -11,7 +11,7 @@ use nezha_raft::{OfflineStore, RaftHandle, RaftSettings};
 use nezha_server::config::{Bootstrap, Config, GcMode, MIB};
 use nezha_server::membership::bootstrap::{self, BootstrapError, PeerCaller, auto_join};
 use nezha_server::{Phase, StartPhase};
-use nezha_store::data_dir::{DataDir, DataDirError, Identity, has_etcd_data};
+use nezha_store::data_dir::{DataDir, DataDirError, FileBudget, Identity, has_etcd_data};
 use nezha_store::{Executor, Store, StoreOptions};
 use nezha_vlog::fs::{DiskSpace, Fs};
 
@@ -166,6 +166,7 @@ pub(super) async fn open_store(
     systemd::set_status("opening the store");
     let log = nezha_vlog::Options::default()
         .with_segment_bytes(config.log_segment_bytes)
+        .with_open_files(FileBudget::of_process().segments)
         .with_cache_bytes(config.log_cache_bytes);
     let options = StoreOptions {
         log,

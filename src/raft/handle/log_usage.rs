@@ -11,7 +11,7 @@ use super::status::RaftStatus;
 use crate::types::NodeId;
 
 impl RaftHandle {
-    /// Returns the log of this member, with its pins.
+    /// Returns the log of this member, with its pins. The caller adds `segment_ends` if it needs them.
     pub fn log_usage(&self) -> LogUsage {
         let status = self.metrics();
         let log = self.store.log();
@@ -21,14 +21,10 @@ impl RaftHandle {
             index,
             bytes: log.bytes_since(index),
         };
-        let sealed = log.segments().into_iter().filter(|segment| segment.sealed);
         LogUsage {
             purged,
             applied: status.applied,
-            bytes: log.bytes_since(purged),
-            segment_ends: sealed
-                .map(|segment| (segment.id, segment.last.unwrap_or(0)))
-                .collect(),
+            segment_ends: Vec::new(),
             pins: self.log_holders(&status, purged).into_iter().map(pin).collect(),
             needed_members: self.needed_followers(&status),
         }

@@ -42,7 +42,7 @@ use super::network::local_state::LocalState;
 use super::network::read_index::ReadIndex;
 use super::network::{NetworkFactory, PeerIdentity, PeerServer, Running};
 use super::settings::RaftSettings;
-use super::snapshot::{SnapshotReceiver, TransferLimits, TransferTimeouts};
+use super::snapshot::{IncomingSnapshot, SnapshotReceiver, TransferLimits, TransferTimeouts};
 use super::state_machine::health::HealthMonitor;
 use super::state_machine::recent_writes::RecentWrites;
 use super::state_machine::{Raft, StateMachine};
@@ -78,6 +78,7 @@ pub struct RaftHandle {
     pub(super) stages: Arc<WriteStages>,
     pub(super) oldest_uncommitted: OldestUncommitted,
     catch_up_limiter: CatchUpLimiter,
+    incoming_snapshot: IncomingSnapshot,
     writer: Arc<Mutex<Option<LogWriter>>>,
 }
 
@@ -168,14 +169,16 @@ impl RaftHandle {
             };
             tokio::spawn(probe.clone().run());
             let fences = Arc::<Fences>::default();
+            let snapshot_receiver = SnapshotReceiver::new(
+                store.clone(),
+                Arc::new(raft.clone()),
+                TransferTimeouts::new(settings.timing),
+            );
+            let incoming_snapshot = snapshot_receiver.incoming();
             let running = Running {
                 raft: raft.clone(),
                 store: store.clone(),
-                snapshot_receiver: SnapshotReceiver::new(
-                    store.clone(),
-                    Arc::new(raft.clone()),
-                    TransferTimeouts::new(settings.timing),
-                ),
+                snapshot_receiver,
                 purge_limit: purge_limit.clone(),
                 contact: contact.clone(),
                 reads: reads.clone(),
@@ -201,6 +204,7 @@ impl RaftHandle {
                 stages,
                 oldest_uncommitted: OldestUncommitted::default(),
                 catch_up_limiter,
+                incoming_snapshot,
                 writer: Arc::new(Mutex::new(Some(writer))),
             })
         })
@@ -266,6 +270,11 @@ impl RaftHandle {
     /// Rate limiter of the log entries and snapshots for lagging members.
     pub fn catch_up_limiter(&self) -> &CatchUpLimiter {
         &self.catch_up_limiter
+    }
+
+    /// Returns the state of the snapshot that this member needs.
+    pub fn incoming_snapshot(&self) -> &IncomingSnapshot {
+        &self.incoming_snapshot
     }
 
     /// Corruption found in the log, with file and offset. If there is any, it is why Raft stopped.

@@ -19,7 +19,7 @@ const REQUEST_BYTES_MIN: u64 = 64 << 10;
 
 /// A member becomes lagging when it is this many bytes behind, and remains so until it has caught up. Large
 /// values leave the entry cache early, so a member that is not lagging may need entries from disk, too.
-const LAGGING_BYTES_MIN: u64 = 128 << 20;
+pub const LAGGING_BYTES_MIN: u64 = 128 << 20;
 
 /// Limit for one lagging member. A clone limits another member at the same rate.
 #[derive(Debug, Clone)]

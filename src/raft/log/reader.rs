@@ -16,7 +16,7 @@ use openraft::{EntryPayload, OptionalSend};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::catch_up_limiter::{CatchUpLimiter, REPLICATION_BYTES};
+use super::catch_up_limiter::{CatchUpLimiter, LAGGING_BYTES_MIN, REPLICATION_BYTES};
 use super::writer::to_io;
 use crate::types::codec::{entry_from_vlog, invalid_data, log_id_from_vlog, vote_from_vlog};
 use crate::types::{Entry, LogId, Membership, TypeConfig, Vote};
@@ -154,12 +154,11 @@ impl LogReader {
             io::Error::other("the log writer stopped before the entries to apply were durable")
         })?;
         let (log, inline_max) = (self.log.clone(), self.inline_max);
-        let entries = if log.is_cached(range.start) {
-            log.entries_without_values(range, inline_max)
-        } else {
-            self.blocking(move || log.entries_without_values(range, inline_max))
-                .await?
-        };
+        let mut entries = log.cached_entries_without_values(range.clone(), inline_max);
+        if entries.as_ref().is_ok_and(Vec::is_empty) {
+            let read = move || log.entries_without_values(range, inline_max);
+            entries = self.blocking(read).await?;
+        }
         let entries = entries.map_err(|error| self.corruption.record(error))?;
         if entries.first().is_none_or(|entry| entry.log_id.index != first) {
             return Err(invalid_data(format!(
@@ -249,15 +248,16 @@ impl RaftLogReader<TypeConfig> for LogReader {
             return Ok(Vec::new());
         }
         let log = self.log.clone();
-        let is_cached = log.is_cached(range.start);
+        let cached = log.cached_entries(range.clone(), REPLICATION_BYTES);
+        let is_cached = cached.as_ref().is_ok_and(|entries| !entries.is_empty());
         let missing_bytes = if is_cached {
             0
         } else {
-            log.bytes_since(range.start)
+            log.bytes_since_capped(range.start, LAGGING_BYTES_MIN)
         };
         let is_lagging = self.catch_up_limiter.is_lagging(missing_bytes);
         let entries = if is_cached {
-            log.entries(range, REPLICATION_BYTES)
+            cached
         } else if !is_lagging {
             self.blocking(move || log.entries(range, REPLICATION_BYTES))
                 .await?

@@ -10,7 +10,7 @@ use crate::drop_on_blocking::DropOnBlocking;
 use crate::types::codec::{log_id_from_vlog, stored_membership};
 use crate::types::{NodeId, SnapshotMeta, TypeConfig};
 use nezha_store::index::AppliedState;
-use nezha_store::{Executor, PinHandle, SnapshotPin, StagedSnapshot, Store, export};
+use nezha_store::{Executor, PinHandle, SnapshotPin, StagedSnapshot, Store, export, export_bytes};
 
 /// Length of each chunk except the last one, in bytes.
 pub(super) const CHUNK_BYTES: usize = 1 << 20;
@@ -38,6 +38,10 @@ pub enum SnapshotData {
 pub struct SnapshotStream {
     /// Feature level of the cluster in the snapshot.
     pub(super) feature_level: u32,
+    /// Estimated length of all chunks.
+    pub(super) total_bytes: u64,
+    /// Estimated size of the staged store.
+    pub(super) disk_bytes: u64,
     chunks: mpsc::Receiver<io::Result<Bytes>>,
     /// Keeps the log entries after the snapshot, which the receiver needs next.
     pub(super) log_pin: SnapshotPin,
@@ -61,23 +65,28 @@ impl SnapshotStream {
         let reader = pin.handle();
         let (state_tx, state_rx) = oneshot::channel();
         let (mut out, chunks) = ChunkWriter::new(store.executor().clone(), CHUNK_BYTES);
+        let measured = store.clone();
         store.executor().spawn_detached(move || {
             let _pin = pin;
+            let disk_bytes = measured.staged_bytes();
+            drop(measured);
             // Sending fails only if the transfer was aborted.
             let on_state = |state: &AppliedState| {
-                let _ = state_tx.send(state.clone());
+                let _ = state_tx.send((state.clone(), disk_bytes));
             };
             if let Err(error) = export(&super_version, &mut out, on_state) {
                 let _ = out.send(Err(error));
             }
         });
-        let state = state_rx.await.map_err(|_| {
+        let (state, disk_bytes) = state_rx.await.map_err(|_| {
             io::Error::other("the snapshot reader stopped before it returned the applied state")
         })?;
         Ok(Some(Snapshot {
             meta: snapshot_meta(&state)?,
             snapshot: SnapshotData::SnapshotStream(Self {
                 feature_level: state.feature_level,
+                total_bytes: export_bytes(&state),
+                disk_bytes,
                 chunks,
                 log_pin,
                 reader,

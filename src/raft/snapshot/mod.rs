@@ -11,6 +11,8 @@
 
 mod builder;
 mod chunker;
+mod incoming;
+mod parts;
 mod receiver;
 mod send_window;
 mod sender;
@@ -30,6 +32,7 @@ use crate::timing::Timing;
 pub(super) use builder::SnapshotBuilder;
 pub use chunker::ChunkWriter;
 pub(super) use chunker::{Snapshot, SnapshotData, SnapshotStream};
+pub use incoming::{IncomingSnapshot, SnapshotRefusal, SnapshotStep};
 pub(super) use receiver::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses};
 pub(super) use sender::{SnapshotSender, SnapshotTransport};
 

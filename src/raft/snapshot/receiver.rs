@@ -17,9 +17,11 @@ use nezha_api::peer::snapshot_response::Progress;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, interval, sleep_until, timeout};
-use tokio_stream::wrappers::{ReceiverStream, WatchStream};
+use tokio_stream::wrappers::WatchStream;
 use tonic::Status;
 
+use super::incoming::{IncomingSnapshot, SnapshotRefusal, SnapshotStep};
+use super::parts::{SnapshotParts, receive_ahead};
 use super::{TransferTimeouts, chunk_checksum, response};
 use crate::drop_on_blocking::DropOnBlocking;
 use crate::snapshot::chunker::{Snapshot, SnapshotData, snapshot_meta};
@@ -30,35 +32,11 @@ use nezha_store::index::AppliedState;
 use nezha_store::index::feature_level;
 use nezha_store::{JoinError, SnapshotInstall, Store};
 
-/// Messages that arrive on one connection.
-pub(crate) type SnapshotParts = Pin<Box<dyn Stream<Item = Result<peer::SnapshotPart, Status>> + Send>>;
 /// Responses on one connection.
 pub(crate) type SnapshotResponses =
     Pin<Box<dyn Stream<Item = Result<peer::SnapshotResponse, Status>> + Send>>;
 
 type Incoming = DropOnBlocking<SnapshotInstall>;
-
-/// Messages of a connection that are received while the previous one is processed.
-const PARTS_AHEAD: usize = 1;
-
-/// Receives the next messages in the background, so that receiving and staging overlap.
-fn receive_ahead(mut parts: SnapshotParts) -> SnapshotParts {
-    let (sender, receiver) = mpsc::channel(PARTS_AHEAD);
-    tokio::spawn(async move {
-        // Reserved before a message is received, so that no more than `PARTS_AHEAD` are in memory.
-        while let Ok(permit) = sender.reserve().await {
-            let part = tokio::select! {
-                part = parts.next() => part,
-                () = sender.closed() => None,
-            };
-            match part {
-                Some(part) => permit.send(part),
-                None => return,
-            }
-        }
-    });
-    Box::pin(ReceiverStream::new(receiver))
-}
 
 /// Installs received snapshots: Raft, or a state machine in tests.
 pub(crate) trait SnapshotInstaller: Send + Sync + 'static {
@@ -80,6 +58,7 @@ struct Shared {
     installer: Arc<dyn SnapshotInstaller>,
     timeouts: TransferTimeouts,
     active: Mutex<Option<ActiveTransfer>>,
+    incoming: IncomingSnapshot,
 }
 
 /// Handle of a transfer task, which ends when this is dropped.
@@ -113,10 +92,15 @@ impl SnapshotReceiver {
             installer,
             timeouts,
             active: Mutex::default(),
+            incoming: IncomingSnapshot::default(),
         };
         SnapshotReceiver {
             shared: Arc::new(shared),
         }
+    }
+
+    pub(crate) fn incoming(&self) -> IncomingSnapshot {
+        self.shared.incoming.clone()
     }
 
     /// Accepts a connection from member `from`. Starts a transfer, or continues the one that the header
@@ -208,7 +192,7 @@ impl SnapshotReceiver {
             connections,
         });
         drop(active);
-        tokio::spawn(transfer.run());
+        tokio::spawn(transfer.run(header));
         Ok(())
     }
 }
@@ -255,13 +239,19 @@ struct Transfer {
 }
 
 impl Transfer {
-    async fn run(mut self) {
+    async fn run(mut self, header: peer::SnapshotHeader) {
+        if let Err(status) = self.check_space(header.disk_bytes).await {
+            self.disconnect(status);
+            return;
+        }
         tracing::info!(
             from = self.from,
             transfer_id = self.transfer_id,
             "receiving a snapshot"
         );
-        match self.receive().await {
+        let received = self.receive(header.total_bytes).await;
+        self.shared.incoming.end(self.transfer_id);
+        match received {
             Ok(vote) => self.report_done(vote).await,
             Err(status) => {
                 tracing::warn!(
@@ -276,9 +266,31 @@ impl Transfer {
         }
     }
 
+    /// Checks that the disk has space for a staged store of `needed_bytes`; 0: the size is unknown.
+    async fn check_space(&mut self, needed_bytes: u64) -> Result<(), Status> {
+        if needed_bytes == 0 {
+            return Ok(());
+        }
+        let store = self.shared.store.clone();
+        let (executor, reserve_bytes) = (store.executor().clone(), store.disk_budget().reserve_bytes());
+        let measuring = executor.spawn_blocking(move || store.disk_space());
+        // No keep-alive may be sent yet: the sender starts to send chunks after the first response.
+        let measured = timeout(self.shared.timeouts.progress, measuring).await;
+        let space = to_status(measured.map_err(failed)?)?;
+        let admitted = self
+            .shared
+            .incoming
+            .admit(needed_bytes, space.free, reserve_bytes);
+        admitted.map_err(SnapshotRefusal::report)
+    }
+
+    fn set_step(&self, step: SnapshotStep) {
+        self.shared.incoming.set_step(self.transfer_id, step);
+    }
+
     /// Receives, stages and installs the snapshot. Errors: why the transfer failed; the staged store is
     /// closed.
-    async fn receive(&mut self) -> Result<Vote, Status> {
+    async fn receive(&mut self, total_bytes: u64) -> Result<Vote, Status> {
         let started = Instant::now();
         let store = self.shared.store.clone();
         let executor = store.executor().clone();
@@ -287,9 +299,14 @@ impl Transfer {
         let (mut chunks, mut bytes) = (0, 0);
         loop {
             self.respond(Progress::Staged(chunks));
+            self.set_step(SnapshotStep::Receiving {
+                bytes,
+                total_bytes,
+                started,
+            });
             match self.next_chunk(chunks).await {
                 Ok(Some(data)) => {
-                    (chunks, bytes) = (chunks + 1, bytes + data.len());
+                    (chunks, bytes) = (chunks + 1, bytes + data.len() as u64);
                     // A sender that reconnects during the write must continue after this chunk.
                     self.progress = Progress::Staged(chunks);
                     incoming = self.stage(incoming, data).await?;
@@ -302,6 +319,7 @@ impl Transfer {
             }
         }
         self.respond(Progress::Installing(peer::SnapshotKeepAlive {}));
+        self.set_step(SnapshotStep::Installing);
         let staged_seconds = started.elapsed().as_secs_f64();
         let drop_executor = executor.clone();
         let finishing = executor.spawn_blocking(move || {

@@ -1,6 +1,7 @@
 //! Sends one snapshot to one member, over one or more connections.
 
 use std::io;
+use std::time::Duration;
 
 use bytes::Bytes;
 use nezha_api::peer;
@@ -16,6 +17,10 @@ use super::{TransferLimits, chunk_checksum, part};
 use crate::snapshot::chunker::SnapshotStream;
 use crate::types::codec::{invalid_data, vote_from_peer, vote_to_peer};
 use crate::types::{NodeId, TypeConfig, Vote};
+
+/// Pause after a transfer to a member that is down or refuses it, which may last for hours. Each attempt
+/// delays apply and reads the first chunks, and openraft pauses for one heartbeat at most.
+pub(super) const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Connects to the receiver of a snapshot.
 #[tonic::async_trait]
@@ -85,6 +90,8 @@ impl<'a> SnapshotSender<'a> {
             transfer_id: rand::random(),
             acknowledged: 0,
             feature_level: stream.feature_level,
+            total_bytes: stream.total_bytes,
+            disk_bytes: stream.disk_bytes,
         };
         let now = Instant::now();
         Self {
@@ -112,6 +119,10 @@ impl<'a> SnapshotSender<'a> {
     pub(crate) async fn run(self) -> Result<Vote, StreamingError<TypeConfig>> {
         let reader = self.stream.reader.clone();
         let sent = reader.unless_revoked(self.run_connections()).await;
+        // The stream is already dropped, so the pause pins no files.
+        if matches!(sent, Ok(Err(StreamingError::Unreachable(_)))) {
+            sleep(RETRY_PAUSE).await;
+        }
         sent.map_err(|revoked| StreamingError::Unreachable(Unreachable::new(&revoked)))?
     }
 

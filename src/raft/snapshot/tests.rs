@@ -1,7 +1,7 @@
 //! Goal: a snapshot is received completely or not at all, whatever happens to its connections. A transfer
 //! restarts only if the receiver has lost the staged chunks. Method: the real client and a real server over
 //! loopback, with injected faults for each connection. The tests compare numbers of chunks and connections,
-//! and no durations except the minimum that the rate limit enforces.
+//! and no durations except the minimum that a rate limit or a pause enforces.
 
 mod member;
 
@@ -23,6 +23,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::chunker::CHUNK_BYTES;
 use super::send_window::WINDOW_CHUNKS;
+use super::sender::RETRY_PAUSE;
 use super::{SnapshotResponses, TransferLimits, TransferTimeouts, chunk_checksum, part, response};
 use crate::log::catch_up_limiter::CatchUpLimiter;
 use crate::log::purge_limit::PurgeLimit;
@@ -221,7 +222,39 @@ fn a_restarted_receiver_gets_a_new_transfer() {
 }
 
 #[test]
-fn an_unreachable_receiver_fails_immediately() {
+fn no_chunk_is_sent_until_the_snapshot_fits() {
+    run(async {
+        let (mut node, storage) = (sender().await, receiver());
+        let fs = storage.fs.clone();
+        fs.fill(VALUES * VALUE_BYTES as u64 / 2);
+        let member = TestMember::new(storage, TIMEOUTS, 3, &[]);
+        let addr = serve_member(&member).await;
+        let started = tokio::time::Instant::now();
+        let error = send(&mut node, &addr, unlimited(TIMEOUTS)).await.unwrap_err();
+        assert!(started.elapsed() >= RETRY_PAUSE);
+        assert!(error.contains("waits until gc has freed"), "{error}");
+        assert_eq!((member.arrived(), member.stores()), (vec![vec![]], vec![1]));
+        fs.set_capacity(None);
+        send(&mut node, &addr, unlimited(TIMEOUTS)).await.unwrap();
+        assert!(values(&member.store) == node.values(), "the same bytes");
+    });
+}
+
+#[test]
+fn an_index_of_deleted_keys_needs_no_space_on_the_receiver() {
+    run(async {
+        let node = receiver();
+        let dir = node.store.data().index_dir(1);
+        node.fs.create_dir_all(&dir).unwrap();
+        let table = node.fs.create(&dir.join("deleted.sst")).unwrap();
+        table.write_all_at(&[0; 4096], 0).unwrap();
+        assert!(node.store.index_bytes().unwrap() >= 4096);
+        assert_eq!(node.store.staged_bytes(), 0);
+    });
+}
+
+#[test]
+fn an_unreachable_receiver_fails_after_one_connection() {
     run(async {
         let mut node = sender().await;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

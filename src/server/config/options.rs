@@ -165,8 +165,8 @@ pub struct Config {
     /// 512MiB]
     #[arg(long, value_name = "BYTES", value_parser = parse_bytes)]
     pub disk_reserve_bytes: Option<u64>,
-    /// Maximum log size kept for a lagging member; a member that needs more receives a snapshot. With --gc
-    /// auto, log that no member needs is purged when it exceeds this size
+    /// Maximum garbage in the log that is kept for a member without progress, which may then need a snapshot;
+    /// also the maximum log size kept for a continuous backup
     #[arg(long, value_name = "BYTES", default_value = "4GiB", value_parser = bytes_in(MIB..=u64::MAX))]
     pub lagging_log_bytes_max: u64,
     /// Limit on the rate of outgoing snapshots in bytes per second, 0 for none; tests use it to interrupt a

@@ -1,12 +1,9 @@
 //! The limits of the three kinds of ports.
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use nezha_store::data_dir::FileBudget;
 
 use crate::memory::SHARE_BYTES_MIN;
 use crate::memory::admission::{FORWARDED_WINDOW_BYTES, WINDOW_BYTES};
-
-/// File descriptors that are reserved for log segments, index and calls to other members.
-const FILES_RESERVED: u64 = 1024;
 
 /// Limits of one port.
 #[derive(Debug, Clone, Copy)]
@@ -52,35 +49,13 @@ pub const METRICS_PORT: PortLimits = PortLimits {
     frame_bytes_max: 16 << 10,
 };
 
-/// Raises the limit of open files to its hard limit, and returns the new limit.
-///
-/// If this fails, logs a warning and returns the current limit.
-pub fn raise_open_files_limit() -> u64 {
-    let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit {
-        current: limit.maximum,
-        maximum: limit.maximum,
-    };
-    let current = match setrlimit(Resource::Nofile, raised) {
-        Ok(()) => limit.maximum,
-        Err(error) => {
-            tracing::warn!(%error, "raising the limit of open files failed");
-            limit.current
-        }
-    };
-    current.unwrap_or(u64::MAX)
-}
-
-/// Returns the limits of the client port and of the peer port for a process with `open_files` descriptors.
-/// The minimum shares of all client connections fit into `client_memory_bytes`.
-///
-/// Reserves 1024 descriptors for files, or half if there are fewer than 2048: clients retry rejected
-/// connections, but a node that cannot open the next log segment stops.
-pub fn port_limits(open_files: u64, client_memory_bytes: u64) -> (PortLimits, PortLimits) {
-    let (clients, members) = connections(open_files);
+/// Returns the limits of the client port and of the peer port. The minimum shares of all client connections
+/// fit into `client_memory_bytes`.
+pub fn port_limits(files: FileBudget, client_memory_bytes: u64) -> (PortLimits, PortLimits) {
+    let (clients, members) = connections(files.connections);
     if clients < CLIENT_PORT.connections_max || members < PEER_PORT.connections_max {
         tracing::warn!(
-            open_files,
+            open_files = files.open_files,
             clients,
             members,
             "limit of open files is low, accepting fewer connections; raise it with ulimit -n"
@@ -94,9 +69,8 @@ pub fn port_limits(open_files: u64, client_memory_bytes: u64) -> (PortLimits, Po
     (limited(CLIENT_PORT, clients), limited(PEER_PORT, members))
 }
 
-/// Returns the maximum numbers of client and member connections.
-fn connections(open_files: u64) -> (usize, usize) {
-    let available = open_files - FILES_RESERVED.min(open_files / 2);
+/// Returns the maximum numbers of client and member connections for `available` file descriptors.
+fn connections(available: u64) -> (usize, usize) {
     let available = usize::try_from(available).unwrap_or(usize::MAX);
     // Members need only few connections, but without them there is no majority.
     let members = PEER_PORT.connections_max.min(available / 4);
@@ -110,16 +84,16 @@ mod tests {
     #[test]
     fn connections_leave_descriptors_to_files() {
         assert_eq!(connections(0), (0, 0));
-        assert_eq!(connections(256), (96, 32));
-        assert_eq!(connections(1024), (384, 128));
-        assert_eq!(connections(4096), (2816, 256));
+        assert_eq!(connections(128), (96, 32));
+        assert_eq!(connections(512), (384, 128));
+        assert_eq!(connections(3072), (2816, 256));
         let all = (CLIENT_PORT.connections_max, PEER_PORT.connections_max);
+        assert_eq!(connections(FileBudget::new(20_000).connections), all);
         assert_eq!(connections(1 << 20), all);
         assert_eq!(connections(u64::MAX), all);
-        for open_files in 0..10_000 {
-            let (clients, members) = connections(open_files);
-            let left = open_files - (clients + members) as u64;
-            assert!(left >= FILES_RESERVED.min(open_files / 2), "{open_files}");
+        for available in 0..10_000 {
+            let (clients, members) = connections(available);
+            assert!((clients + members) as u64 <= available, "{available}");
         }
     }
 }

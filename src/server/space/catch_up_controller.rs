@@ -16,6 +16,11 @@ const RATE_MIN: u64 = 64 << 20;
 /// lagging member.
 const IDLE: Duration = Duration::from_secs(1);
 
+/// Weight of one sample in the moving average `idle_share`.
+const SAMPLE_WEIGHT: f64 = 0.1;
+/// Highest `idle_share`. It allows 16 times [`RATE_MIN`].
+const IDLE_SHARE_MAX: f64 = 15.0 / 16.0;
+
 /// State of this node.
 #[derive(Debug, Clone, Copy)]
 pub struct CatchUpInputs {
@@ -25,12 +30,16 @@ pub struct CatchUpInputs {
     /// Growth of the log in bytes per second.
     pub write_rate: u64,
     pub committed: Option<LogId>,
+    /// The last log entry. A write is in progress unless it is committed.
+    pub last: Option<LogId>,
 }
 
 #[derive(Debug, Default)]
 pub struct CatchUpController {
     committed: Option<LogId>,
     committed_at: Option<Instant>,
+    /// Recent share of the time without a write in progress. It falls if a transfer delays the writes.
+    idle_share: f64,
 }
 
 impl CatchUpController {
@@ -41,10 +50,18 @@ impl CatchUpController {
             self.committed_at = Some(inputs.now);
         }
         if inputs.urgent || self.committed_at.is_none_or(|at| inputs.now - at >= IDLE) {
+            self.idle_share = 0.0;
             UNBOUNDED
         } else {
+            let sample = if inputs.last == inputs.committed {
+                IDLE_SHARE_MAX
+            } else {
+                0.0
+            };
+            self.idle_share += (sample - self.idle_share) * SAMPLE_WEIGHT;
+            let rate = (RATE_MIN as f64 / (1.0 - self.idle_share)) as u64;
             // At a lower rate, a member would never catch up under heavy writes.
-            RATE_MIN.max(2 * inputs.write_rate)
+            rate.max(2 * inputs.write_rate)
         }
     }
 }
@@ -52,6 +69,31 @@ impl CatchUpController {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn transfers_use_the_time_that_clients_leave() {
+        let (mut controller, now) = (CatchUpController::default(), Instant::now());
+        let id = |index| {
+            Some(LogId {
+                index,
+                ..LogId::default()
+            })
+        };
+        let factors = [1, 0, 1].map(|uncommitted| {
+            let inputs = CatchUpInputs {
+                now,
+                urgent: false,
+                write_rate: 1000,
+                committed: id(7),
+                last: id(7 + uncommitted),
+            };
+            for _ in 0..60 {
+                controller.next(inputs);
+            }
+            controller.next(inputs) / RATE_MIN
+        });
+        assert_eq!(factors, [1, 15, 1]);
+    }
 
     /// Regression: without the exception for uncommitted entries, a cluster whose majority needed a lagging
     /// member was unavailable for longer.
@@ -78,6 +120,7 @@ mod tests {
                 urgent,
                 write_rate: 100 << 20,
                 committed: id(committed),
+                last: id(committed + 1),
             };
             assert_eq!(controller.next(inputs), rate, "{case}");
         }

@@ -16,7 +16,7 @@ use nezha_raft::MemberInfo;
 use nezha_status::replicas::{Replicas, hash_at_common_index, majority_hash};
 use nezha_store::Difference;
 use nezha_transport::Dialer;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::membership::member_client;
 use crate::node_state::NodeState;
@@ -31,6 +31,8 @@ const CLEARING_INTERVAL: Duration = Duration::from_millis(100);
 const RANGE_KEYS: u64 = 20_000;
 /// Delay after an attempt in which missing hashes prevent a majority. A member may only be restarting.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Interval at which the member saves the key at which it continues after a restart.
+const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Hashes a range of this member within a timeout, as the call `Hash` does.
 pub type OwnHash =
@@ -188,7 +190,8 @@ impl ReplicaCheck {
 
     /// Compares one range after another until the node stops.
     pub async fn run(mut self) {
-        let mut has_agreed = true;
+        self.pass.start = self.node.store.marks().comparison_start();
+        let (mut has_agreed, mut saved) = (true, Instant::now());
         loop {
             if has_agreed && self.node.store.marks().difference().is_some() {
                 sleep(CLEARING_INTERVAL).await;
@@ -197,6 +200,13 @@ impl ReplicaCheck {
             }
             if self.node.readiness.is_ready() {
                 has_agreed = self.check_range().await;
+            }
+            if saved.elapsed() >= SAVE_INTERVAL {
+                saved = Instant::now();
+                let (store, start) = (self.node.store.clone(), self.pass.start.clone());
+                let save = move || store.marks().set_comparison_start(&start);
+                // Fails only while the process ends.
+                let _ = self.node.store.executor().spawn_blocking(save).await;
             }
         }
     }

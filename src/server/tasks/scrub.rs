@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use nezha_api::v1::{ScrubRequest, ScrubStatus, StatusRequest};
 use nezha_raft::{MemberInfo, NodeId};
-use nezha_store::LastScrub;
 use nezha_store::gc::scrub;
+use nezha_store::{LastScrub, ScrubPosition, StoreError};
 use nezha_transport::Dialer;
 use tokio::sync::Notify;
 
@@ -25,6 +25,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(3600);
 const WORK_TIME: Duration = Duration::from_millis(1);
 const PAUSE_FACTOR: u32 = 19;
 const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// Interval at which a scrub saves the position at which it continues after a restart.
+const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs the scrubs of one node, one at a time.
 pub struct Scrubber {
@@ -82,27 +84,13 @@ impl Scrubber {
 
     /// Returns the delay until the next call. Blocking.
     fn run_if_due(&self) -> Duration {
-        let (store, is_scheduled) = (&self.node.store, self.is_scheduled());
-        {
-            let mut status = self.status.lock();
-            if !is_scheduled && status.requested <= status.ended {
-                return CHECK_INTERVAL;
-            }
-            (status.running, status.verified_bytes) = (true, 0);
-        }
-        tracing::info!("scrub started");
-        let (started, interval_start_ms) = (Instant::now(), store.executor().clock_ms());
-        let mut resumed = started;
-        let result = scrub(store, &self.node.raft.identity().peers, &mut |bytes| {
-            self.status.lock().verified_bytes += bytes;
-            if resumed.elapsed() >= WORK_TIME {
-                store
-                    .executor()
-                    .sleep((resumed.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
-                resumed = Instant::now();
-            }
-        });
-        let (error, delay) = match result {
+        let Some(position) = self.start_if_due() else {
+            return CHECK_INTERVAL;
+        };
+        tracing::info!(verified_bytes = position.verified_bytes, "scrub started");
+        let store = &self.node.store;
+        let (started, interval_start_ms) = (Instant::now(), position.started_ms);
+        let (error, delay) = match self.scrub_from(position) {
             Ok(corrupt_files) => {
                 let finished_ms = store.executor().clock_ms();
                 store.marks().set_last_scrub(LastScrub {
@@ -122,10 +110,61 @@ impl Scrubber {
                 (error.to_string(), RETRY_DELAY)
             }
         };
+        store.marks().set_scrub_position(None);
         let mut status = self.status.lock();
         (status.running, status.error) = (false, error);
         status.ended += 1;
         delay
+    }
+
+    /// Marks a scrub as running if one is due, and returns its position. Blocking.
+    fn start_if_due(&self) -> Option<ScrubPosition> {
+        let (store, is_scheduled) = (&self.node.store, self.is_scheduled());
+        let unfinished = store
+            .marks()
+            .scrub_position()
+            .filter(|_| !self.interval.is_zero());
+        let new = ScrubPosition {
+            started_ms: store.executor().clock_ms(),
+            ..ScrubPosition::default()
+        };
+        let mut status = self.status.lock();
+        // A requested scrub must verify each file after the request: see `VoterScrubs`.
+        let position = if status.requested > status.ended {
+            new
+        } else {
+            unfinished.or(is_scheduled.then_some(new))?
+        };
+        (status.running, status.verified_bytes) = (true, position.verified_bytes);
+        Some(position)
+    }
+
+    /// Runs a scrub with pauses, and saves its position. Blocking.
+    fn scrub_from(&self, start: ScrubPosition) -> Result<u64, StoreError> {
+        let store = &self.node.store;
+        let number = store.super_version().number();
+        let save = |position: &ScrubPosition| {
+            let super_version = store.super_version();
+            // The position does not apply to the files of a snapshot that was installed since the start.
+            if super_version.number() == number {
+                super_version.marks().set_scrub_position(Some(position.clone()));
+            }
+        };
+        save(&start);
+        let (mut resumed, mut saved) = (Instant::now(), Instant::now());
+        scrub(store, &self.node.raft.identity().peers, start, &mut |position| {
+            self.status.lock().verified_bytes = position.verified_bytes;
+            if resumed.elapsed() >= WORK_TIME {
+                store
+                    .executor()
+                    .sleep((resumed.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
+                if saved.elapsed() >= SAVE_INTERVAL {
+                    save(position);
+                    saved = Instant::now();
+                }
+                resumed = Instant::now();
+            }
+        })
     }
 
     /// Whether the interval has passed. Starts it in a new store, and after the clock went back. Blocking.

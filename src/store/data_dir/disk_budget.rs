@@ -142,6 +142,11 @@ impl Default for DiskBudget {
 }
 
 impl DiskBudget {
+    /// Returns the bytes that are reserved for gc; 0 before the first measurement.
+    pub fn reserve_bytes(&self) -> u64 {
+        self.disk.borrow().reserve_bytes
+    }
+
     /// Returns the total bytes of the admitted writes.
     pub fn admitted_bytes(&self) -> u64 {
         self.admitted_bytes.load(Ordering::Relaxed)

@@ -14,6 +14,7 @@ mod checksummed_file;
 pub(crate) mod disk_budget;
 mod error;
 mod etcd;
+mod file_budget;
 mod identity;
 mod lock;
 mod marks_file;
@@ -35,6 +36,7 @@ use parking_lot::Mutex;
 
 pub use error::{DataDirError, REPLACE_NODE, io_error};
 pub use etcd::has_etcd_data;
+pub use file_budget::{FileBudget, raise_open_files_limit};
 use identity::IdentityFile;
 pub use identity::{Identity, read_cluster_id};
 use lock::{FileLock, LOCK, lock};

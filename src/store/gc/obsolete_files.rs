@@ -249,6 +249,11 @@ impl ObsoleteFiles {
         (unpinned, self.replaced.len())
     }
 
+    /// Returns the number of replaced SuperVersions and of unpinned segments.
+    pub(crate) fn count(&self) -> usize {
+        self.replaced.len() + self.unpinned.len()
+    }
+
     /// Returns all obsolete segments that are not deleted yet.
     pub(crate) fn segments(&self) -> BTreeSet<SegmentId> {
         let pinned = self.replaced.iter().flat_map(|replaced| &replaced.segments);

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use nezha_gc::plan::{KeyRange, LEVEL_HISTORY, LEVEL_LOG, SegmentStat, Usage};
-use nezha_vlog::SegmentId;
+use nezha_vlog::{LogId, SegmentId, Seq};
 
 use crate::Store;
 use crate::error::StoreError;
@@ -26,7 +26,32 @@ pub struct StoreStats {
     pub obsolete_bytes: u64,
 }
 
+/// Counters that change whenever the [`StoreStats`] do, except during a gc job.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoreActivity {
+    store: u64,
+    log_writes: Seq,
+    applied: Option<LogId>,
+    scanned_batches: u64,
+    corrupt_segments: usize,
+    obsolete: usize,
+}
+
 impl Store {
+    /// Returns the activity of the live store, without visiting its segments.
+    pub fn activity(&self) -> StoreActivity {
+        let super_version = self.super_version();
+        let obsolete = self.obsolete_files().count();
+        StoreActivity {
+            store: super_version.number,
+            log_writes: self.log.durable_seq(),
+            applied: super_version.index.state().applied,
+            scanned_batches: super_version.scanned_batches.load(Ordering::Relaxed),
+            corrupt_segments: super_version.marks.quarantined().len(),
+            obsolete,
+        }
+    }
+
     /// Returns the part of `disk_bytes`, a result of [`Store::disk_bytes`], that is not garbage in segments.
     pub fn bytes_in_use(&self, disk_bytes: u64) -> u64 {
         let super_version = self.super_version();

@@ -11,7 +11,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use nezha_gc::plan::{GcJob, GcReason};
 use nezha_seeds::seeds;
-use nezha_vlog::fs::{CrashFs, FsOperation, InjectedError};
+use nezha_vlog::fs::{CrashFs, FileCache, FsOperation, InjectedError};
 use nezha_vlog::{Command, Entry, Payload, SegmentId};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -323,17 +323,32 @@ fn unpinned_segments_stay_obsolete_until_they_are_deleted() {
 }
 
 #[test]
+fn the_key_range_of_a_deleted_segment_marks_no_corruption() {
+    let (fs, _engine, node) = filled(4);
+    run_gc(&node, 1);
+    let fs: Arc<dyn nezha_vlog::fs::Fs> = Arc::new(fs);
+    let (dir, no_cache) = (node.store.data().values_dir(1), FileCache::new(0));
+    let closed = nezha_gc::ValueSegments::open_read_only(&fs, &dir, &no_cache).unwrap();
+    run_gc(&node, 2);
+    node.store.delete_obsolete_files().unwrap();
+    let super_version = node.store.super_version();
+    assert!(super_version.key_range(&closed.segments()[0]).is_err());
+    assert!(super_version.marks().quarantined().is_empty());
+}
+
+#[test]
 fn a_scrub_pins_no_segments() {
     let (_fs, _engine, node) = filled(4);
     let mut reads = 0;
-    let mut on_read = |_| {
+    let mut on_read = |_: &crate::ScrubPosition| {
         reads += 1;
         if reads % 10 == 0 {
             run_gc(&node, 1);
             assert_no_obsolete_files(&node);
         }
     };
-    let corrupt = gc::scrub(&node.store, &node.store.data().peers().unwrap(), &mut on_read);
+    let peers = node.store.data().peers().unwrap();
+    let corrupt = gc::scrub(&node.store, &peers, Default::default(), &mut on_read);
     assert_eq!(corrupt.unwrap(), 0);
     assert!(reads >= 10);
 }

@@ -515,9 +515,9 @@ pub trait Index: Send + Sync {
         Ok(())
     }
 
-    /// Reads the files of the index, and verifies their checksums. Calls `on_read` with the bytes of each
-    /// row.
-    fn verify(&self, _on_read: &mut dyn FnMut(u64)) -> Result<(), IndexError> {
+    /// Reads the files of the index, and verifies their checksums. Skips the rows before the stored key
+    /// `start`. Calls `on_read` with the stored key and the bytes of each row.
+    fn verify(&self, _start: &[u8], _on_read: &mut dyn FnMut(&[u8], u64)) -> Result<(), IndexError> {
         Ok(())
     }
 

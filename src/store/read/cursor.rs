@@ -102,6 +102,14 @@ impl Cursor {
         }
     }
 
+    /// Like [`Cursor::over`], for the gets of a transaction. Their reads do not count as a scan.
+    pub fn over_gets(keys: Vec<(Bytes, IndexEntry)>, values: Option<Arc<SuperVersion>>) -> Self {
+        Self {
+            values: values.map(ValueReader::for_gets),
+            ..Self::over(keys, None)
+        }
+    }
+
     /// Creates a cursor that scans the index.
     pub fn scan(scan: KeyScan, keys_only: bool) -> Self {
         let values = (!keys_only).then(|| scan.view.super_version().clone());

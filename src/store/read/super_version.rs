@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -41,6 +42,8 @@ pub struct SuperVersion {
     pub(crate) remote_records: RemoteRecords,
     /// Bytes that scans have read from each segment. Gc sorts only segments that scans read.
     pub(crate) scanned_bytes: Arc<Mutex<BTreeMap<SegmentId, u64>>>,
+    /// Number of batches that have added to `scanned_bytes`.
+    pub(crate) scanned_batches: Arc<AtomicU64>,
 }
 
 impl SuperVersion {
@@ -147,7 +150,8 @@ impl SuperVersion {
         record.map(Some)
     }
 
-    /// Like [`SuperVersion::read`], but never blocks: `None` if the value is not in memory, or is corrupt.
+    /// Like [`SuperVersion::read`], but never blocks: `None` if the value is not in memory or is corrupt, or
+    /// if its file is not open.
     pub fn try_read(&self, entry: &IndexEntry, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let at = match &entry.location {
             ValueLocation::Inline(value) => return Ok(Some(value.clone())),
@@ -168,10 +172,15 @@ impl SuperVersion {
     /// Returns the first and last key of a value segment. Blocking: the first call reads the table of the
     /// segment.
     pub fn key_range(&self, segment: &ValueSegment) -> Result<KeyRange, StoreError> {
-        self.record_corruption(segment.summary().id, || {
-            let (first, last) = self.values_result(segment.key_range())?;
-            Ok(KeyRange { first, last })
-        })
+        let id = segment.summary().id;
+        let keys = self.values_result(segment.key_range());
+        let (first, last) = keys.map_err(unreadable_as_corruption).inspect_err(|error| {
+            // A SuperVersion does not pin segments that were already obsolete, so gc may have deleted it.
+            if self.values.get(id).is_some() {
+                self.marks.record(Some(id), error);
+            }
+        })?;
+        Ok(KeyRange { first, last })
     }
 
     /// Runs a read of `segment`, and marks the file if it is corrupt.

@@ -15,6 +15,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use nezha_vlog::{SegmentBytes, SegmentId, verify_record};
@@ -35,6 +36,16 @@ const GAP_BYTES: u64 = 4 << 10;
 /// Bytes of nearly adjacent records after which the reader expects more of them.
 const SEQUENTIAL_BYTES_MIN: u64 = 4 << 20;
 
+/// Keeps the position of a change without an old value in the [`ValueReader`].
+pub(crate) const NO_VALUE: IndexEntry = IndexEntry {
+    location: ValueLocation::Inline(Bytes::new()),
+    create_revision: 0,
+    mod_revision: 0,
+    version: 0,
+    lease: 0,
+    log_index: 0,
+};
+
 /// Reads the values of index entries. Rows are popped in the order in which they were pushed.
 ///
 /// ```text
@@ -52,8 +63,10 @@ pub struct ValueReader {
     runs: BTreeMap<SegmentId, ReadRun>,
     /// `pop` returns all rows, without waiting for more batches.
     draining: bool,
-    /// Corrupt records fail, and are not read from other members. The reads do not count as scans.
+    /// Corrupt records fail, and are not read from other members.
     is_local: bool,
+    /// The reads count as scanned bytes, for which gc sorts their segments.
+    is_scan: bool,
 }
 
 /// A row with its verified value.
@@ -89,6 +102,7 @@ impl ValueReader {
             runs: BTreeMap::new(),
             draining: false,
             is_local: false,
+            is_scan: true,
         }
     }
 
@@ -96,6 +110,15 @@ impl ValueReader {
     pub fn local(super_version: Arc<SuperVersion>) -> ValueReader {
         ValueReader {
             is_local: true,
+            is_scan: false,
+            ..ValueReader::new(super_version)
+        }
+    }
+
+    /// Creates a reader for unrelated keys, which sorting would not make adjacent.
+    pub(super) fn for_gets(super_version: Arc<SuperVersion>) -> ValueReader {
+        ValueReader {
+            is_scan: false,
             ..ValueReader::new(super_version)
         }
     }
@@ -162,7 +185,7 @@ impl ValueReader {
             // Behind other batches, a copy of records that are in memory would only take more memory.
             batch.start(&self.super_version, self.submitted.is_empty());
             // Sorting does not speed up the read of a single row.
-            if !self.is_local && batch.slots.len() > 1 {
+            if self.is_scan && batch.slots.len() > 1 {
                 batch.count_scanned(&self.super_version);
             }
             self.current_bytes = 0;
@@ -291,6 +314,7 @@ impl ReadBatch {
 
     /// Adds the records to the scanned bytes of their segments.
     fn count_scanned(&self, super_version: &SuperVersion) {
+        super_version.scanned_batches.fetch_add(1, Ordering::Relaxed);
         for reads in self.reads.chunk_by(|a, b| a.segment == b.segment) {
             let bytes: u64 = reads.iter().map(|read| read.useful).sum();
             *super_version

@@ -13,20 +13,10 @@ use super::format::{ChangeRecord, FrameWriter, Item, KeyMeta, SystemRecord};
 use crate::error::StoreError;
 use crate::hash::{HashOptions, hash_view};
 use crate::history::HistoryReader;
-use crate::index::{AppliedState, IndexEntry, IndexView, SYSTEM_END, ScanRange, ValueLocation};
+use crate::index::{AppliedState, IndexEntry, IndexView, SYSTEM_END, ScanRange};
 use crate::read::super_version::SuperVersion;
-use crate::read::value_reader::ValueReader;
+use crate::read::value_reader::{NO_VALUE, ValueReader};
 use crate::system::auth::token_key;
-
-/// Keeps the position of a change without an old value in the [`ValueReader`].
-const NO_VALUE: IndexEntry = IndexEntry {
-    location: ValueLocation::Inline(Bytes::new()),
-    create_revision: 0,
-    mod_revision: 0,
-    version: 0,
-    lease: 0,
-    log_index: 0,
-};
 
 /// Writes a snapshot of the current state of `super_version` to `out`, which should be buffered.
 ///
@@ -77,6 +67,13 @@ pub fn export_with_hash(
     };
     let hash = hash_view(super_version, &*view, &everything, is_canceled).map_err(io::Error::other)?;
     Ok([&hash.digest[..], &checksum.to_le_bytes()].concat().into())
+}
+
+/// Estimates the length of a snapshot of `state`, in bytes.
+pub fn export_bytes(state: &AppliedState) -> u64 {
+    /// Usual length of the frame of a key, without its record.
+    const FRAME_BYTES: u64 = 30;
+    state.live_bytes + state.keys * FRAME_BYTES + state.history.bytes()
 }
 
 /// Returns the position of a state in a backup.

@@ -6,9 +6,11 @@ use std::time::{Duration, Instant};
 use crate::read::super_version::SuperVersion;
 use parking_lot::{Mutex, MutexGuard};
 
-/// How long a pin outlives its transfer: the receiver still has to fetch the entries that were written during
-/// the transfer, and may lag further than the log is kept for other members.
+/// How long a pin outlives its transfer. The receiver starts to fetch the later entries in this time, and
+/// gc then keeps the log while the receiver makes progress.
 const LINGER: Duration = Duration::from_secs(60);
+/// An install reports no progress. It counts as stalled if it takes this much longer than its transfer.
+const INSTALL_GRACE: Duration = Duration::from_mins(10);
 
 /// Pins of current and recent snapshot transfers. Clones share them.
 #[derive(Clone, Default)]
@@ -32,8 +34,9 @@ struct Pin {
     expires_at: Option<Instant>,
     /// The receiver has responded, so it may need the log after the transfer.
     lingers: bool,
-    /// When the receiver has started to install the snapshot.
-    installs_since: Option<Instant>,
+    started: Instant,
+    /// When the install counts as stalled; set at its start.
+    stalls_at: Option<Instant>,
 }
 
 /// Pins the log after a log index until it is dropped.
@@ -55,7 +58,10 @@ impl SnapshotPin {
 
     /// Records that the receiver has all chunks, and installs them.
     pub fn record_install(&self) {
-        self.update(|pin| _ = pin.installs_since.get_or_insert_with(Instant::now));
+        self.update(|pin| {
+            let stalls_at = Instant::now() + pin.started.elapsed() + INSTALL_GRACE;
+            pin.stalls_at.get_or_insert(stalls_at);
+        });
     }
 
     fn update(&self, change: impl FnOnce(&mut Pin)) {
@@ -82,7 +88,8 @@ impl SnapshotPins {
             super_version,
             expires_at: None,
             lingers: false,
-            installs_since: None,
+            started: Instant::now(),
+            stalls_at: None,
         });
         SnapshotPin {
             pins: self.clone(),
@@ -112,7 +119,7 @@ impl SnapshotPins {
         pins.pins.iter_mut().map(needed_after).collect()
     }
 
-    /// Whether `receiver` has been installing a snapshot for a minute at `now`. No timeout ends this step.
+    /// Whether `receiver` has been installing a snapshot for too long at `now`. No timeout ends this step.
     pub fn is_stalled(&self, receiver: u64, now: Instant) -> bool {
         let pins = self.lock();
         let running = pins
@@ -120,8 +127,8 @@ impl SnapshotPins {
             .iter()
             .filter(|pin| pin.receiver == Some(receiver) && pin.expires_at.is_none());
         running
-            .filter_map(|pin| pin.installs_since)
-            .any(|since| now >= since + LINGER)
+            .filter_map(|pin| pin.stalls_at)
+            .any(|stalls_at| now >= stalls_at)
     }
 
     /// Whether a transfer is reading `super_version`.
@@ -164,7 +171,8 @@ mod tests {
         let low_at = |index| [(Some(2), index), (None, 9)];
         assert_eq!(log_indices(Some(7)), low_at(5), "the transfer still runs");
         low.record_install();
-        assert!(!pins.is_stalled(2, Instant::now()) && pins.is_stalled(2, Instant::now() + LINGER));
+        assert!(!pins.is_stalled(2, Instant::now() + INSTALL_GRACE / 2));
+        assert!(pins.is_stalled(2, Instant::now() + INSTALL_GRACE * 2));
         drop(low);
         assert_eq!(log_indices(None), low_at(5));
         assert_eq!(log_indices(Some(4)), low_at(5));

@@ -22,7 +22,14 @@ use crate::*;
 
 /// Returns the number of corrupt files.
 pub(super) fn scrub_node(node: &Fixture) -> u64 {
-    scrub(&node.store, &node.store.data().peers().unwrap(), &mut |_| {}).unwrap()
+    scrub_from(node, ScrubPosition::default()).0
+}
+
+/// Returns the number of corrupt files, and the position after each read.
+fn scrub_from(node: &Fixture, start: ScrubPosition) -> (u64, Vec<ScrubPosition>) {
+    let (peers, mut positions) = (node.store.data().peers().unwrap(), Vec::new());
+    let corrupt = scrub(&node.store, &peers, start, &mut |at| positions.push(at.clone()));
+    (corrupt.unwrap(), positions)
 }
 
 pub(super) fn fetch_from(other: &Fixture) -> impl Fn(&[u8], &IndexEntry) -> Fetched {
@@ -133,7 +140,7 @@ fn flipped_bits_of_an_open_index_are_found() {
     node.apply();
     // The test flushes only once, because a compaction would delete the files that it lists.
     node.store.index().flush().unwrap();
-    let verify = || node.store.index().verify(&mut |_| {});
+    let verify = || node.store.index().verify(b"", &mut |_, _| {});
     let (mut missed, mut tables) = (Vec::new(), 0);
     for entry in std::fs::read_dir(dir.path().join("data/store-1/index")).unwrap() {
         let path = entry.unwrap().path();
@@ -170,7 +177,7 @@ fn a_manifest_that_has_lost_a_flush_is_found() {
     node.apply();
     node.store.flush().unwrap();
     std::fs::write(&manifest, before).unwrap();
-    let error = node.store.index().verify(&mut |_| {}).unwrap_err();
+    let error = node.store.index().verify(b"", &mut |_, _| {}).unwrap_err();
     assert!(
         error.to_string().contains("the manifest lacks a flush"),
         "{error}"
@@ -211,10 +218,61 @@ fn deleted_small_files_are_written_again_unless_the_directory_is_wiped() {
     let contents = || files.each_ref().map(|file| fs.get(file));
     let delete_and_scrub = || {
         files.iter().for_each(|file| fs.remove(file).unwrap());
-        (scrub(&store, &peers, &mut |_| {}).ok(), contents())
+        (
+            scrub(&store, &peers, ScrubPosition::default(), &mut |_| {}).ok(),
+            contents(),
+        )
     };
     let intact = contents();
     assert_eq!(delete_and_scrub(), (Some(3), intact));
     fs.remove_dir_all(&data.log_dir()).unwrap();
     assert_eq!(delete_and_scrub(), (None, [None, None, None]));
+}
+
+#[test]
+fn a_scrub_continues_at_its_position_and_skips_nothing() {
+    let (dir, fs) = (tempfile::tempdir().unwrap(), CrashFs::new());
+    let mut node = filled(&fs, RocksBelow(dir.path().into()));
+    node.store.flush().unwrap();
+    let values = node.store.data().values_dir(1);
+    assert!(fs.flip_bit(&values.join(&fs.list(&values).unwrap()[0]), 300, 0));
+    let steps = |positions: &[ScrubPosition]| {
+        let mut steps = Vec::from_iter(positions.iter().map(|at| (at.index_key.clone(), at.segment)));
+        steps.dedup();
+        steps
+    };
+    let (_, all) = scrub_from(&node, ScrubPosition::default());
+    let first_segment = all.iter().position(|at| at.segment.is_some()).unwrap();
+    for at in [first_segment / 2, first_segment, all.len() - 1] {
+        let (corrupt, rest) = scrub_from(&node, all[at].clone());
+        assert_eq!((corrupt, steps(&rest)), (1, steps(&all[at..])));
+    }
+    // New segments do not prolong the scrub.
+    for n in 0..100 {
+        node.put(&[n], &[n; 500]);
+    }
+    let (_, rest) = scrub_from(&node, all.last().unwrap().clone());
+    assert_eq!(steps(&rest).len(), 1);
+}
+
+#[test]
+fn positions_survive_a_restart_with_a_full_disk() {
+    let fs = CrashFs::new();
+    let node = Fixture::in_memory(&fs, &Arc::default());
+    node.store.marks().save();
+    fs.fill(0);
+    let position = Some(ScrubPosition {
+        index_key: vec![u8::MAX; 128],
+        ..ScrubPosition::default()
+    });
+    node.store.marks().set_scrub_position(position.clone());
+    node.store.marks().set_comparison_start(&[u8::MAX; 8000]);
+    let marks = Marks::open(node.store.data(), 1).unwrap();
+    assert_eq!(marks.scrub_position(), position);
+    assert_eq!(marks.comparison_start(), vec![u8::MAX; 128]);
+    marks.set_difference(Some(Difference {
+        is_minority: true,
+        description: String::new(),
+    }));
+    assert!(marks.comparison_start().is_empty(), "a mark needs a whole pass");
 }

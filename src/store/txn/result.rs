@@ -82,6 +82,19 @@ impl TxnResult {
         reads
     }
 
+    /// Returns the pairs of all [gets](OperationResult::as_get) in their order, including those of nested
+    /// transactions. One cursor reads their values, so that the disk works on many of them at once.
+    pub fn gets(&self) -> Vec<Pair> {
+        let mut gets = Vec::new();
+        for operation in &self.operations {
+            match operation {
+                OperationResult::Txn(nested) => gets.append(&mut nested.gets()),
+                other => gets.extend(other.as_get().cloned()),
+            }
+        }
+        gets
+    }
+
     /// Whether the response may contain keys.
     pub fn has_pairs(&self) -> bool {
         self.operations.iter().any(|operation| match operation {
@@ -116,6 +129,23 @@ pub enum OperationResult {
     },
     /// A nested transaction.
     Txn(TxnResult),
+}
+
+impl OperationResult {
+    /// Returns the pair of a get: an operation whose response has exactly one value.
+    pub fn as_get(&self) -> Option<&Pair> {
+        let pairs = match self {
+            Self::Put { previous, .. } => previous.as_slice(),
+            Self::DeleteRange { previous, .. } => previous.as_slice(),
+            Self::Range {
+                keys_only: false,
+                read: RangeRead::Done(selected),
+                ..
+            } => selected.pairs.as_slice(),
+            Self::Range { .. } | Self::Txn(_) => return None,
+        };
+        pairs.first().filter(|_| pairs.len() == 1)
+    }
 }
 
 /// Keys of a range in a transaction that writes.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use nezha_gc::format::file_name;
 use nezha_gc::{Error, SegmentWriter, ValueSegments};
-use nezha_vlog::fs::{CrashFs, Fs};
+use nezha_vlog::fs::{CrashFs, FileCache, Fs};
 use nezha_vlog::{SegmentId, ValueRef, encode_record};
 
 use crate::{Target, checksums};
@@ -49,7 +49,7 @@ fn read(file: &[u8]) -> Result<(), Error> {
     let (fs, dir) = (empty_disk(), Path::new(DIR));
     let level = file.get(LEVEL_OFFSET).map_or(1, |level| *level).clamp(1, 3);
     fs.put(&dir.join(file_name(level, id())), file);
-    let segments = ValueSegments::open_read_only(&(Arc::new(fs) as Arc<dyn Fs>), dir)?;
+    let segments = ValueSegments::open_read_only(&(Arc::new(fs) as Arc<dyn Fs>), dir, &FileCache::new(1))?;
     let segment = segments.get(id()).expect("the segment is open");
     let mut keys = Vec::new();
     segment.walk(&mut |at, record| {

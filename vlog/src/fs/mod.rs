@@ -6,6 +6,7 @@
 #[cfg(feature = "crash-fs")]
 mod crash_fs;
 mod direct_io;
+mod file_cache;
 mod os_fs;
 mod preallocation;
 
@@ -17,6 +18,7 @@ use std::sync::Arc;
 
 #[cfg(feature = "crash-fs")]
 pub use crash_fs::{CrashFs, FsOperation, InjectedError};
+pub use file_cache::{CachedFile, FileCache};
 pub use os_fs::OsFs;
 pub use preallocation::Preallocation;
 

@@ -19,7 +19,7 @@ use crate::entry::command::Command;
 use crate::entry::{Entry, Payload};
 use crate::error::{DecodeError, Error};
 use crate::format::{APPEND_LEN_MAX, BODY_LEN_MAX, FRAME_HEADER_LEN, INDEX_MAX, segment_path};
-use crate::fs::Fs;
+use crate::fs::{FileCache, Fs};
 use crate::ids::{LogId, SegmentId, Seq, Vote};
 use crate::log::log_inner::LogInner;
 use crate::log::segment_content::SegmentInfo;
@@ -250,6 +250,16 @@ impl Log {
         self.shared.state().segments()
     }
 
+    /// Id of the segment that receives the next entries.
+    pub fn active_segment(&self) -> SegmentId {
+        self.shared.state().active.segment
+    }
+
+    /// The cache of open segments. The value segments of a store share it.
+    pub fn file_cache(&self) -> &FileCache {
+        &self.shared.files.file_cache
+    }
+
     /// One segment; `None` if it does not exist.
     pub fn segment(&self, id: SegmentId) -> Option<SegmentInfo> {
         self.shared.state().segment(id)
@@ -263,20 +273,28 @@ impl Log {
     /// Approximate number of bytes of durable log after the entry at `index`. Assumes that the entries of a
     /// segment have the same size.
     pub fn bytes_since(&self, index: u64) -> u64 {
+        self.bytes_since_capped(index, u64::MAX)
+    }
+
+    /// Like [`Log::bytes_since`], but stops counting at `bytes_max`, so that a long log costs no more.
+    pub fn bytes_since_capped(&self, index: u64, bytes_max: u64) -> u64 {
         let state = self.shared.state();
         let active = state.active.info(state.active_bytes, false);
         let parts = state.durable.split(index.saturating_add(1)..u64::MAX);
-        parts
-            .map(|part| {
-                let segment = state.sealed.get(&part.segment).unwrap_or(&active);
-                let entries = segment
-                    .first
-                    .zip(segment.last)
-                    .map_or(1, |(first, last)| last - first + 1);
-                (u128::from(segment.bytes) * u128::from(part.last - part.first + 1)
-                    / u128::from(entries.max(1))) as u64
-            })
-            .sum()
+        let mut bytes = 0;
+        for part in parts {
+            let segment = state.sealed.get(&part.segment).unwrap_or(&active);
+            let entries = segment
+                .first
+                .zip(segment.last)
+                .map_or(1, |(first, last)| last - first + 1);
+            bytes += (u128::from(segment.bytes) * u128::from(part.last - part.first + 1)
+                / u128::from(entries.max(1))) as u64;
+            if bytes >= bytes_max {
+                return bytes_max;
+            }
+        }
+        bytes
     }
 }
 

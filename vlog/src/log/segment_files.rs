@@ -1,5 +1,6 @@
 //! Files of the log's segments: creates them, and caches open files and the offset tables of sealed segments.
 
+use std::collections::HashMap;
 use std::hash::Hash;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::error::{DecodeError, Error};
 use crate::format::{FooterSummary, SEGMENT_HEADER_LEN, SUMMARY_LEN, SegmentHeader, segment_path};
-use crate::fs::{File, Fs};
+use crate::fs::{CachedFile, File, FileCache, Fs};
 use crate::ids::SegmentId;
 
 /// A file operation of the writer, with its verb for messages.
@@ -77,7 +78,8 @@ impl OffsetTable {
 pub(crate) struct SegmentFiles {
     pub(crate) fs: Arc<dyn Fs>,
     pub(crate) dir: PathBuf,
-    files: Mutex<WeightedCache<SegmentId, Arc<dyn File>>>,
+    pub(crate) file_cache: FileCache,
+    files: Mutex<HashMap<SegmentId, CachedFile>>,
     offset_tables: Mutex<WeightedCache<SegmentId, Arc<OffsetTable>>>,
 }
 
@@ -91,14 +93,20 @@ impl SegmentFiles {
         SegmentFiles {
             fs,
             dir,
-            files: Mutex::new(WeightedCache::new(open_files_max)),
+            file_cache: FileCache::new(open_files_max as usize),
+            files: Mutex::default(),
             offset_tables: Mutex::new(WeightedCache::new(table_bytes_max)),
         }
     }
 
+    /// Returns the file of a segment if it is open. Never blocks.
+    pub(crate) fn file_if_open(&self, segment: SegmentId) -> Option<Arc<dyn File>> {
+        self.files.lock().get(&segment)?.get()
+    }
+
     /// Returns the file of a segment, open for reading. Errors: `NoSuchSegment`; `Io`.
     pub(crate) fn file(&self, segment: SegmentId) -> Result<Arc<dyn File>, Error> {
-        if let Some(file) = self.files.lock().get(&segment) {
+        if let Some(file) = self.file_if_open(segment) {
             return Ok(file);
         }
         let path = segment_path(&self.dir, segment);
@@ -110,7 +118,9 @@ impl SegmentFiles {
                 source,
             },
         })?;
-        self.files.lock().insert(segment, file.clone(), 1);
+        let new_file = || self.file_cache.new_file();
+        let cached = self.files.lock().entry(segment).or_insert_with(new_file).clone();
+        cached.set(file.clone());
         Ok(file)
     }
 

@@ -25,6 +25,13 @@ const CHUNK_ENTRIES: u64 = 2048;
 /// exceed it.
 const METADATA_BYTES: u64 = 4 << 20;
 
+/// The slowest storage that a read may use.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReadTier {
+    EntryCache,
+    Disk,
+}
+
 /// Locations of consecutive entries: first those that must be read from disk, then those in the entry cache.
 struct LocatedEntries {
     on_disk: Vec<OnDisk>,
@@ -50,12 +57,21 @@ impl Log {
     /// end; that is no error.
     /// Errors: `Corruption`, `Io`. Blocking: not for cached entries; otherwise positioned reads.
     pub fn entries(&self, range: Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, Error> {
+        self.read_entries(range, max_bytes, ReadTier::Disk)
+    }
+
+    /// Like [`Log::entries`], but never blocks: the result ends before the first entry that is not cached.
+    pub fn cached_entries(&self, range: Range<u64>, max_bytes: u64) -> Result<Vec<Entry>, Error> {
+        self.read_entries(range, max_bytes, ReadTier::EntryCache)
+    }
+
+    fn read_entries(&self, range: Range<u64>, max_bytes: u64, tier: ReadTier) -> Result<Vec<Entry>, Error> {
         let mut entries: Vec<Entry> = Vec::new();
         let mut left = max_bytes;
         let mut next = range.start;
         let mut previous = None;
         while next < range.end {
-            let Some(chunk) = self.locate(next..range.end, previous, max_bytes) else {
+            let Some(chunk) = self.locate(next..range.end, previous, max_bytes, tier) else {
                 break;
             };
             for part in &chunk.on_disk {
@@ -105,12 +121,28 @@ impl Log {
     /// Errors: `NotDurable` if one of the entries is not durable yet; `Corruption`, `Io`.
     /// Blocking: not for cached entries; otherwise positioned reads, which skip longer values.
     pub fn entries_without_values(&self, range: Range<u64>, inline_max: u32) -> Result<Vec<Entry>, Error> {
-        let entries = self.read_without_values(range.clone(), inline_max)?;
+        let entries = self.read_without_values(range.clone(), inline_max, ReadTier::Disk)?;
         check_consecutive(entries.iter().map(|entry| entry.log_id), range.start);
         Ok(entries)
     }
 
-    fn read_without_values(&self, range: Range<u64>, inline_max: u32) -> Result<Vec<Entry>, Error> {
+    /// Like [`Log::entries_without_values`], but never blocks: see [`Log::cached_entries`].
+    pub fn cached_entries_without_values(
+        &self,
+        range: Range<u64>,
+        inline_max: u32,
+    ) -> Result<Vec<Entry>, Error> {
+        let entries = self.read_without_values(range.clone(), inline_max, ReadTier::EntryCache)?;
+        check_consecutive(entries.iter().map(|entry| entry.log_id), range.start);
+        Ok(entries)
+    }
+
+    fn read_without_values(
+        &self,
+        range: Range<u64>,
+        inline_max: u32,
+        tier: ReadTier,
+    ) -> Result<Vec<Entry>, Error> {
         let mut entries: Vec<Entry> = Vec::new();
         let mut bytes = 0;
         let mut is_full = |entry: &Entry| {
@@ -120,7 +152,7 @@ impl Log {
         let mut next = range.start;
         let mut previous = None;
         while next < range.end {
-            let Some(chunk) = self.locate(next..range.end, previous, u64::MAX) else {
+            let Some(chunk) = self.locate(next..range.end, previous, u64::MAX, tier) else {
                 break;
             };
             for part in &chunk.on_disk {
@@ -153,15 +185,15 @@ impl Log {
         Ok(entries)
     }
 
-    /// Whether the entry cache has every entry from `index` on, so that reading them does not block.
-    pub fn is_cached(&self, index: u64) -> bool {
-        let first = self.shared.state().cache.first_index();
-        first.is_some_and(|first| first <= index)
-    }
-
-    /// Locates the first entries of `range`. Returns `None` if there are none, or if entry `previous` is no
-    /// longer in the log.
-    fn locate(&self, range: Range<u64>, previous: Option<LogId>, max_bytes: u64) -> Option<LocatedEntries> {
+    /// Locates the first entries of `range`. Returns `None` if there are none, if the first one is beyond
+    /// `tier`, or if entry `previous` is no longer in the log.
+    fn locate(
+        &self,
+        range: Range<u64>,
+        previous: Option<LogId>,
+        max_bytes: u64,
+        tier: ReadTier,
+    ) -> Option<LocatedEntries> {
         let state = self.shared.state();
         // Two logs that share an entry share all entries before it. So the result never mixes entries from
         // before and after a truncation.
@@ -180,6 +212,9 @@ impl Log {
             return None;
         }
         let first_cached = state.cache.first_index().unwrap_or(end).clamp(start, end);
+        if tier == ReadTier::EntryCache && first_cached > start {
+            return None;
+        }
         let on_disk = state.durable.split(start..first_cached).map(|entries| OnDisk {
             entries,
             active: (entries.segment == state.active.segment).then(|| {
@@ -261,12 +296,14 @@ impl Log {
     }
 
     /// Reads a value as `read_value`, but only from memory: the entry cache or the page cache. Returns `None`
-    /// instead of waiting for the disk.
+    /// instead of opening the file or waiting for the disk.
     pub fn try_read_value(&self, at: ValueRef, key: &[u8], log_index: u64) -> Result<Option<Bytes>, Error> {
         if let Some(value) = self.cached_value(at, key, log_index) {
             return Ok(Some(value));
         }
-        let file = self.shared.files.file(at.segment)?;
+        let Some(file) = self.shared.files.file_if_open(at.segment) else {
+            return Ok(None);
+        };
         let mut bytes = vec![0; record_len(key.len(), at.value_len as usize) as usize];
         match file.try_read_at(&mut bytes, at.offset) {
             Ok(Some(n)) if n == bytes.len() => verified_value(bytes.into(), at, key, log_index).map(Some),
@@ -357,7 +394,10 @@ mod tests {
             });
             log.append(entries.collect(), Box::new(drop)).unwrap();
         };
-        let continues_after = |last: LogId| log.locate(last.index + 1..9, Some(last), u64::MAX).is_some();
+        let continues_after = |last: LogId| {
+            log.locate(last.index + 1..9, Some(last), u64::MAX, ReadTier::Disk)
+                .is_some()
+        };
         append(1, 1..9);
         assert!(continues_after(id(1, 4)));
         log.truncate_after(Some(2), Box::new(drop)).unwrap();

@@ -120,8 +120,12 @@ fn write_read_reopen(fs: Arc<dyn Fs>, dir: &Path) {
     check_reads(&log, 11..121, value);
     assert!(log.bytes_since(10) > log.bytes_since(100));
     assert_eq!(log.bytes_since(120), 0);
+    assert_eq!(log.bytes_since_capped(10, 7), 7);
+    assert!(log.cached_entries(11..121, u64::MAX).unwrap().is_empty());
+    assert!(log.cached_entries_without_values(11..121, 8).unwrap().is_empty());
     log.purge(LogId::new(8, 3, 500), no_callback()).unwrap();
     log.append(vec![entry(8, 501, b"after")], no_callback()).unwrap();
+    assert_eq!(log.cached_entries(501..502, u64::MAX).unwrap().len(), 1);
     drain(&mut writer);
     check_reads(&log, 501..502, |_| b"after".to_vec());
     assert!(matches!(

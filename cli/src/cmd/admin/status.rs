@@ -21,7 +21,8 @@ from the leader, and have no errors, a majority confirms the leader, the leader 
 write has waited for its commit for more than 5 s. Otherwise the first line names the reason, and the
 slow or absent member. The column ERRORS also shows warnings: a disk above 85 %, a backup that has stopped,
 a history that was shortened for lack of space, a certificate that expires within 30 days, or a clock that
-differs from the others by more than a second. They do not make the cluster unhealthy.
+differs from the others by more than a second. They do not make the cluster unhealthy. Warnings also show the
+progress and the remaining time of a member that catches up.
 The next steps follow the table. Each member also has a status page at http://ENDPOINT/ui.
 Exits with 0 if the cluster is healthy, 6 if not, 9 if replicas are inconsistent, 3 if no member is
 reachable, 14 if the members require a user or reject the login.

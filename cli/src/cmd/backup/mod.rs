@@ -3,7 +3,7 @@
 mod clock;
 mod continuous;
 mod inspect;
-mod progress;
+pub mod progress;
 mod snapshot;
 mod source;
 

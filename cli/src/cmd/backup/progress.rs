@@ -1,4 +1,4 @@
-//! Progress and events of a backup, on stderr.
+//! Progress and events of a backup or another long command, on stderr.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -23,8 +23,12 @@ pub struct ByteProgress {
 }
 
 impl ByteProgress {
+    /// Shows no total if `estimated_bytes` is 0.
     pub fn new(context: &Context, action: &'static str, estimated_bytes: u64) -> ByteProgress {
-        let template = "{bar:30} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left";
+        let template = match estimated_bytes {
+            0 => "{bytes}, {bytes_per_sec}",
+            _ => "{bar:30} {bytes} of {total_bytes}, {bytes_per_sec}, {eta} left",
+        };
         ByteProgress {
             bar: progress_bar(context, template, estimated_bytes),
             action,
@@ -38,7 +42,10 @@ impl ByteProgress {
         if self.bar.is_hidden() && self.printed_at.elapsed() >= PROGRESS_INTERVAL {
             self.printed_at = Instant::now();
             let [done, total] = [bytes, self.estimated_bytes].map(format_bytes);
-            print_event(format!("{}: {done} of about {total}", self.action));
+            match self.estimated_bytes {
+                0 => print_event(format!("{}: {done}", self.action)),
+                _ => print_event(format!("{}: {done} of about {total}", self.action)),
+            }
         }
     }
 }

@@ -232,7 +232,7 @@ fn check_index(
     let checked = scanned
         .and_then(|()| check_history(stopped.index.as_ref(), &mut records, &mut live, report))
         .and_then(|()| stopped.index.with_view(|view| check_system(view, report))?)
-        .and_then(|()| stopped.index.verify(&mut |_| {}));
+        .and_then(|()| stopped.index.verify(b"", &mut |_, _| {}));
     match checked {
         Ok(()) => compare_counts(&state, &found, &live, &stopped.index.live_bytes(), dir, report),
         // The totals of an incomplete scan are not comparable.

@@ -18,8 +18,9 @@ use crate::node::exit;
 use nezha_gc::ValueSegments;
 
 use nezha_store::StoreError;
-use nezha_store::data_dir::{DataDir, DataDirError, Identity};
+use nezha_store::data_dir::{DataDir, DataDirError, FileBudget, Identity};
 use nezha_store::index::{Index, IndexError, RocksIndex, RocksOptions};
+use nezha_vlog::fs::FileCache;
 
 pub use check::check;
 pub use dump::{DumpFormat, dump};
@@ -103,7 +104,8 @@ impl StoppedNode {
         let store = data
             .read_current()?
             .ok_or_else(|| no_node("no CURRENT, the node was never started"))?;
-        let (values, unreadable) = ValueSegments::open_each(&fs, &data.values_dir(store))?;
+        let cache = FileCache::new(FileBudget::of_process().segments as usize);
+        let (values, unreadable) = ValueSegments::open_each(&fs, &data.values_dir(store), &cache)?;
         let index = RocksIndex::open_read_only(&data.index_dir(store), &RocksOptions::default())?;
         Ok(StoppedNode {
             data,

@@ -22,7 +22,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use crate::network::PeerIdentity;
 use crate::snapshot::chunker::Snapshot;
-use crate::snapshot::receiver::SnapshotParts;
+use crate::snapshot::parts::SnapshotParts;
 use crate::snapshot::{SnapshotInstaller, SnapshotReceiver, SnapshotResponses, TransferTimeouts};
 use crate::state_machine::StateMachine;
 use crate::tests::Storage;

@@ -1,5 +1,5 @@
 //! Hashes key ranges to compare replicas. Each hash reads one SuperVersion on a blocking thread. Memory: the
-//! largest value.
+//! batches of a `ValueReader`, or the largest value.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,7 @@
 //! `MaintenanceService`: status and health of this node, metrics, gc, hashes, purge and log level. Calls are
 //! not forwarded.
 
+mod catch_up;
 mod clients;
 mod hash;
 mod metrics;

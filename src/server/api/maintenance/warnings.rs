@@ -4,6 +4,7 @@
 use nezha_vlog::fs::DiskSpace;
 
 use super::MaintenanceHandler;
+use super::catch_up::{describe_follower, describe_snapshot};
 
 /// Used part of a disk above which a member warns.
 const USED_RATIO_MAX: f64 = 0.85;
@@ -13,9 +14,15 @@ const FREE_RESERVES_MIN: u64 = 3;
 impl MaintenanceHandler {
     pub(super) async fn warnings(&self, disk: &DiskSpace) -> Vec<String> {
         let reserve_bytes = self.gc.write_controller().disk().reserve_bytes;
-        let mut warnings = Vec::from_iter(disk_warning(disk, reserve_bytes));
+        let mut warnings = Vec::from_iter(self.raft.incoming_snapshot().step().map(describe_snapshot));
+        warnings.extend(disk_warning(disk, reserve_bytes));
+        let metrics = self.raft.metrics();
+        for catch_up in self.gc.catch_ups() {
+            let member = metrics.members.iter().find(|member| member.id == catch_up.member);
+            warnings.extend(member.map(|member| describe_follower(&member.node.name, &catch_up)));
+        }
         // A follower may lag behind the progress of the backup.
-        if self.raft.metrics().is_leader() {
+        if metrics.is_leader() {
             let warning = self.store.backups().warning(self.store.executor().clock_ms());
             warnings.extend(warning.map(str::to_owned));
         }

@@ -18,6 +18,9 @@ use crate::api::readers::revoked_error;
 use crate::gate::call_context::CallContext;
 use crate::memory::{Admitted, Permit, Purpose, Reply};
 
+/// The size limit with which [`Cursor::read_piece`] returns exactly one row.
+pub(super) const ONE_ROW: u64 = 0;
+
 /// Memory that a response needs, in bytes.
 #[derive(Default)]
 pub(super) struct ResponseSize {
@@ -128,9 +131,32 @@ impl TxnHandler {
         txn: TxnResult,
         super_version: Option<&Arc<SuperVersion>>,
     ) -> Result<TxnResponse, CallError> {
-        let pairs = |pairs: Vec<Pair>, keys_only: bool| self.key_values(pairs, keys_only, super_version);
+        let mut gets = Cursor::over_gets(txn.gets(), super_version.cloned());
+        self.convert_operations(txn, super_version, &mut gets)
+    }
+
+    /// The next rows of `gets` belong to the gets of `txn`.
+    fn convert_operations(
+        &self,
+        txn: TxnResult,
+        super_version: Option<&Arc<SuperVersion>>,
+        gets: &mut Cursor,
+    ) -> Result<TxnResponse, CallError> {
         let mut responses = Vec::with_capacity(txn.operations.len());
         for operation in txn.operations {
+            let is_get = operation.as_get().is_some();
+            let mut pairs = |pairs: Vec<Pair>, keys_only: bool| {
+                let mut read: Vec<KeyValue> = Vec::with_capacity(pairs.len());
+                let add = |pair: KeyValue, _: u64| read.push(pair);
+                let rest = if is_get {
+                    gets.read_piece(ONE_ROW, &|| false, add)
+                } else {
+                    let values = super_version.filter(|_| !keys_only).cloned();
+                    Cursor::over(pairs, values).read_piece(u64::MAX, &|| false, add)
+                };
+                rest.map(|_| read)
+                    .map_err(|error| self.responder.store_error(&error))
+            };
             let response = match operation {
                 OperationResult::Put { revision, previous } => OperationResponse::ResponsePut(PutResponse {
                     header: Some(inner_header(revision)),
@@ -160,7 +186,7 @@ impl TxnHandler {
                 }
                 OperationResult::Txn(nested) => OperationResponse::ResponseTxn(TxnResponse {
                     header: Some(ResponseHeader::default()),
-                    ..self.convert(nested, super_version)?
+                    ..self.convert_operations(nested, super_version, gets)?
                 }),
             };
             responses.push(ResponseOp {
@@ -172,20 +198,6 @@ impl TxnHandler {
             succeeded: txn.succeeded,
             responses,
         })
-    }
-
-    /// Reads the values of `pairs`. Blocking.
-    fn key_values(
-        &self,
-        pairs: Vec<Pair>,
-        keys_only: bool,
-        super_version: Option<&Arc<SuperVersion>>,
-    ) -> Result<Vec<KeyValue>, CallError> {
-        let mut read = Vec::with_capacity(pairs.len());
-        let mut cursor = Cursor::over(pairs, super_version.filter(|_| !keys_only).cloned());
-        let rest = cursor.read_piece(u64::MAX, &|| false, |pair, _| read.push(pair));
-        rest.map_err(|error| self.responder.store_error(&error))?;
-        Ok(read)
     }
 }
 

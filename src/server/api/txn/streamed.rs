@@ -20,7 +20,7 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::TxnHandler;
-use super::response::inner_header;
+use super::response::{ONE_ROW, inner_header};
 use crate::api::etcd;
 use crate::api::readers::revoked_error;
 use crate::gate::call_context::CallContext;
@@ -28,8 +28,8 @@ use crate::memory::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
 use crate::memory::{Permit, Purpose};
 use crate::platform::spawn_isolated;
 
-/// Memory of a response besides its keys and its largest value: a piece, and the batches of its
-/// [`Cursor`].
+/// Memory of a response besides its keys and its largest value: a piece, and the batches of the
+/// [`Cursor`]s of one range and of the gets.
 const RESPONSE_OVERHEAD_BYTES: u64 = 1 << 20;
 /// A read counts as the retry of an expired one if it arrives within this time after the reset.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
@@ -162,24 +162,18 @@ impl TxnHandler {
     ) -> Result<(), CallError> {
         writer.start(layout.len).await?;
         writer.write(&layout.head).await?;
+        let mut gets = layout.gets;
         for range in layout.ranges {
             writer.write(&range.before).await?;
-            let (mut pairs, mut rest) = (range.pairs, Rest::Rows { value_len: 0 });
-            while rest != Rest::Nothing {
-                // The thread holds the permits, because it continues if the client disconnects.
-                let permits = permits.clone();
-                let read = move || (encode_piece(&mut pairs), pairs, permits);
-                let (piece, chunks);
-                (piece, pairs, _) = self.readers.run(call, read).await?;
-                (chunks, rest) = piece.map_err(|error| self.responder.store_error(&error))?;
-                for chunk in chunks {
-                    // The writer copies a long value in parts, so that the timeout can free it.
-                    if chunk.len() > CHUNK_BYTES {
-                        writer.write(&chunk).await?;
-                    } else {
-                        writer.write_chunk(chunk).await?;
-                    }
+            if let Some(mut pairs) = range.pairs {
+                let mut rest = Rest::Rows { value_len: 0 };
+                while rest != Rest::Nothing {
+                    let writing = self.write_piece(pairs, CHUNK_BYTES as u64, writer, permits.clone(), call);
+                    (pairs, rest) = writing.await?;
                 }
+            } else {
+                let writing = self.write_piece(gets, ONE_ROW, writer, permits.clone(), call);
+                (gets, _) = writing.await?;
             }
             writer.write(&range.after).await?;
         }
@@ -189,6 +183,30 @@ impl TxnHandler {
         );
         Ok(())
     }
+
+    /// Reads and sends the next rows of `pairs`, and returns the cursor.
+    async fn write_piece(
+        &self,
+        mut pairs: Cursor,
+        bytes_max: u64,
+        writer: &mut ResponseWriter,
+        permits: [Permit; 2],
+        call: &CallContext,
+    ) -> Result<(Cursor, Rest), CallError> {
+        // The thread holds the permits, because it continues if the client disconnects.
+        let read = move || (encode_piece(&mut pairs, bytes_max), pairs, permits);
+        let (piece, pairs, _) = self.readers.run(call, read).await?;
+        let (chunks, rest) = piece.map_err(|error| self.responder.store_error(&error))?;
+        for chunk in chunks {
+            // The writer copies a long value in parts, so that the timeout can free it.
+            if chunk.len() > CHUNK_BYTES {
+                writer.write(&chunk).await?;
+            } else {
+                writer.write_chunk(chunk).await?;
+            }
+        }
+        Ok((pairs, rest))
+    }
 }
 
 /// The parts of a response, without its values.
@@ -196,6 +214,10 @@ struct ResponseLayout {
     /// The encoded fields before the first range.
     head: Vec<u8>,
     ranges: Vec<RangeLayout>,
+    /// One row for each range that is a get.
+    gets: Cursor,
+    /// `None` if there are no gets.
+    _gets_pin: Option<Arc<ReaderPin>>,
     /// Size of the encoded message, in bytes.
     len: usize,
     /// Memory of the keys, in bytes.
@@ -206,7 +228,8 @@ struct ResponseLayout {
 /// The field `kvs` of a range, and the encoded fields around it.
 struct RangeLayout {
     before: Vec<u8>,
-    pairs: Cursor,
+    /// `None` for a get.
+    pairs: Option<Cursor>,
     /// `None` if `pairs` reads no values, and so holds no SuperVersion.
     _pin: Option<Arc<ReaderPin>>,
     after: Vec<u8>,
@@ -227,15 +250,20 @@ impl ResponseLayout {
                 responses: Vec::new(),
             },
         };
+        let files = result.super_version.zip(Some(Arc::new(pin)));
+        let gets = result.txn.gets();
+        let (super_version, gets_pin) = files.clone().filter(|_| !gets.is_empty()).unzip();
         let mut layout = Self {
             head: head.encode_to_vec(),
             ranges: Vec::new(),
+            gets: Cursor::over_gets(gets, super_version),
+            _gets_pin: gets_pin,
             len: head.encoded_len(),
             pair_bytes: 0,
             largest_value_bytes: 0,
         };
-        let files = result.super_version.zip(Some(Arc::new(pin)));
         for operation in result.txn.operations {
+            let is_get = operation.as_get().is_some();
             let OperationResult::Range {
                 revision,
                 keys_only,
@@ -250,6 +278,7 @@ impl ResponseLayout {
             };
             layout.add(
                 selected,
+                is_get,
                 header,
                 files.clone().filter(|_| !keys_only),
                 response_type,
@@ -262,6 +291,7 @@ impl ResponseLayout {
     fn add(
         &mut self,
         selected: RangeResult,
+        is_get: bool,
         header: ResponseHeader,
         files: Option<(Arc<SuperVersion>, Arc<ReaderPin>)>,
         response_type: ResponseType,
@@ -296,7 +326,7 @@ impl ResponseLayout {
         }
         first_fields.encode_raw(&mut before);
         self.len += before.len() + kvs_len + after.len();
-        let pairs = Cursor::over(selected.pairs, super_version);
+        let pairs = (!is_get).then(|| Cursor::over(selected.pairs, super_version));
         self.ranges.push(RangeLayout {
             before,
             pairs,
@@ -307,10 +337,8 @@ impl ResponseLayout {
 }
 
 /// Encodes the next items of the field `kvs`. Blocking.
-fn encode_piece(pairs: &mut Cursor) -> Result<(Vec<Bytes>, Rest), StoreError> {
+fn encode_piece(pairs: &mut Cursor, bytes_max: u64) -> Result<(Vec<Bytes>, Rest), StoreError> {
     let mut piece = ChunkEncoder::new(CHUNK_BYTES, CHUNK_BYTES);
-    let rest = pairs.read_piece(CHUNK_BYTES as u64, &|| false, |pair, _| {
-        piece.field(KVS_FIELD, pair)
-    })?;
+    let rest = pairs.read_piece(bytes_max, &|| false, |pair, _| piece.field(KVS_FIELD, pair))?;
     Ok((piece.finish(), rest))
 }

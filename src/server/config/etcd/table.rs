@@ -66,7 +66,7 @@ const TABLE: &[(&str, Rule)] = &[
       stop-grpc-service-on-defrag txn-mode-write-with-shared-buffer", Ignored("Nezha does not use bbolt")),
     ("wal-dir=", Ignored("the Raft log has the values, and is in --data-dir")),
     ("snapshot-count= snapshot-catchup-entries= max-snapshots= max-wals=",
-        Ignored("gc purges the Raft log by its size")),
+        Ignored("gc purges the Raft log when it collects its segments")),
     ("unsafe-no-fsync", Ignored("writes are always synced")),
     ("initial-corrupt-check corrupt-check-time= compact-hash-check-enabled compact-hash-check-time=",
         Ignored("checksums are always verified, and replicas always compared")),

@@ -7,6 +7,7 @@ use nezha_gc::policy::{self, ClusterDisks, Decisions, HistoryUsage, JobRequest, 
 use nezha_store::{Disk, MeasuredDisk, StoreError};
 use tokio::time::{Instant, sleep};
 
+use super::idle::{Activity, rounded_sizes};
 use super::worker::{GcWorker, JobError, JobProgress, PlannedJob};
 use crate::space::catch_up_controller::{CatchUpController, CatchUpInputs};
 
@@ -29,6 +30,7 @@ impl GcWorker {
                 urgent: decisions.is_urgent || self.write_controller.disk().is_short(),
                 write_rate: decisions.write_rate(),
                 committed: self.store.log().committed(),
+                last: self.store.log().last_log_id(),
             });
             self.raft.catch_up_limiter().set_rate(rate);
             sleep(decisions.interval).await;
@@ -82,6 +84,7 @@ impl GcWorker {
     }
 
     /// Measures, decides and executes. Returns the job for `request`, whose caller must hold the job lock.
+    /// An idle member usually measures only its disk, and keeps its decisions.
     pub(super) async fn decide(
         self: &Arc<Self>,
         request: Option<JobRequest>,
@@ -91,20 +94,48 @@ impl GcWorker {
         let (worker, now) = (self.clone(), Instant::now().into_std());
         let log = self.raft.log_usage();
         let decided = self.store.executor().spawn_blocking(move || {
-            let _decision_lock = decision_lock;
+            let mut idle = decision_lock;
             let (total_bytes, disk) = worker.measure_disk()?;
+            let plans_job = request.is_some();
+            idle.observe(now, worker.activity(&log, disk, request.as_ref()));
+            if idle.skips(now, plans_job) {
+                worker.store.measured_disk.lock().available_bytes = disk.available_bytes();
+                return Ok(None);
+            }
             let (state, store_number) = worker.measure(now, log, disk, request)?;
+            let segments = state.segments.len();
             let mut decisions = policy::decide(&worker.settings, state, &worker.decisions());
             *worker.store.measured_disk.lock() = MeasuredDisk {
                 total_bytes,
                 available_bytes: disk.available_bytes(),
                 usable_bytes: decisions.usable_bytes,
             };
+            idle.record(now, plans_job, segments, &decisions);
             let job = decisions.job.take();
             worker.execute(decisions);
             Ok(job.map(|job| PlannedJob { job, store_number }))
         });
         decided.await?
+    }
+
+    /// Returns the activity; `None` if the member is busy with work that [`Activity`] does not show.
+    fn activity(&self, log: &policy::LogUsage, disk: Disk, request: Option<&JobRequest>) -> Option<Activity> {
+        let (store, readers) = (self.store.activity(), self.store.reader_pins().list());
+        let needs_snapshot = self.raft.incoming_snapshot().step().is_some();
+        let worker = self.state();
+        let is_busy = needs_snapshot
+            || !matches!(request, None | Some(JobRequest::Automatic))
+            || readers.iter().any(|reader| reader.age >= policy::LONG_PIN)
+            || worker.running.is_some()
+            || !worker.finished.is_empty()
+            || !worker.decisions.catch_ups().is_empty();
+        (!is_busy).then(|| Activity {
+            store,
+            log: log.clone(),
+            disks: rounded_sizes(disk.into(), worker.cluster_disks.as_ref()),
+            is_paused: worker.paused,
+            has_failed: worker.has_failed,
+        })
     }
 
     /// Returns the size and the state of the disk, and passes the state to the admission of writes. Blocking.
@@ -140,10 +171,17 @@ impl GcWorker {
     fn measure(
         &self,
         now: std::time::Instant,
-        log: policy::LogUsage,
+        mut log: policy::LogUsage,
         disk: Disk,
         request: Option<JobRequest>,
     ) -> Result<(State, u64), StoreError> {
+        let sealed = self
+            .store
+            .log()
+            .segments()
+            .into_iter()
+            .filter(|segment| segment.sealed);
+        log.segment_ends = Vec::from_iter(sealed.map(|segment| (segment.id, segment.last.unwrap_or(0))));
         let stats = self.store.segment_stats(log.applied)?;
         let applied = self.store.index().state();
         let readers = self.store.reader_pins().list();
@@ -159,6 +197,7 @@ impl GcWorker {
             obsolete_bytes: stats.obsolete_bytes,
             data_bytes: applied.live_bytes,
             written_bytes: self.store.disk_budget().admitted_bytes(),
+            snapshot_bytes: self.raft.incoming_snapshot().needed_bytes(),
             disk: disk.into(),
             history: HistoryUsage {
                 bytes: applied.history.bytes(),
@@ -182,6 +221,9 @@ impl GcWorker {
     fn execute(&self, decisions: Decisions) {
         self.write_controller.set_pace(decisions.write_pace);
         self.raft.set_purge_point(decisions.purge_point.index);
+        self.raft
+            .incoming_snapshot()
+            .set_gc_exhausted(decisions.is_gc_exhausted);
         for reader in &decisions.revoked_readers {
             self.store.reader_pins().revoke(*reader);
         }

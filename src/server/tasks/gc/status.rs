@@ -2,7 +2,7 @@
 
 use nezha_api::v1::{GcDebt, GcJob, GcLevel, GcPin, GcSpace, GcStatusResponse, HistoryStatus};
 use nezha_gc::plan::{SegmentStat, debt};
-use nezha_gc::policy::{Decisions, LogHolder};
+use nezha_gc::policy::{CatchUp, Decisions, LogHolder};
 use nezha_store::history::HistoryReader;
 use nezha_store::{PinnedBy, StoreError, StoreStats};
 
@@ -105,6 +105,11 @@ impl GcWorker {
         } else {
             None
         }
+    }
+
+    /// Returns the followers of this leader that catch up from its log.
+    pub fn catch_ups(&self) -> Vec<CatchUp> {
+        self.decisions().catch_ups()
     }
 
     fn space_status(&self, decisions: &Decisions) -> GcSpace {

@@ -16,6 +16,7 @@ use nezha_vlog::SegmentId;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
+use super::idle::IdleTracker;
 use super::reclaim::Passes;
 use crate::platform::{Mutex, MutexGuard};
 use crate::space::write_admission::WriteController;
@@ -68,7 +69,7 @@ pub struct GcWorker {
     pub(super) wake: Notify,
     pub(super) has_obsolete_files: Notify,
     /// Held from a measurement to the execution of its decisions.
-    pub(super) decision_lock: Arc<tokio::sync::Mutex<()>>,
+    pub(super) decision_lock: Arc<tokio::sync::Mutex<IdleTracker>>,
     /// Held from the planning of a job to its end. It is fair, so the jobs of
     /// [`GcWorker::reclaim`] alternate with the others.
     pub(super) job_lock: tokio::sync::Mutex<()>,
@@ -202,13 +203,6 @@ impl GcWorker {
                         break;
                     }
                 }
-            }
-            // After the jobs: it may wait for a replication, and most jobs purge the log themselves.
-            let decisions = self.decisions();
-            if decisions.purges_log
-                && let Err(error) = self.raft.purge(decisions.purge_point.index).await
-            {
-                tracing::warn!(%error, "cannot purge the Raft log, retrying");
             }
         }
     }

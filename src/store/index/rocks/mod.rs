@@ -103,6 +103,7 @@ impl RocksIndex {
         let family = ColumnFamilyDescriptor::new(FAMILY, options.clone());
         let db =
             DB::open_cf_descriptors(&options, dir, [family]).map_err(|e| engine_error("open", dir, &e))?;
+        verify::check_table_files(&db, dir)?;
         let content = check_format(&db, dir)?;
         let index = RocksIndex::load(db, dir, options, flush_bytes)?;
         index.remove_staged_file()?;
@@ -381,9 +382,10 @@ impl Index for RocksIndex {
         Ok(())
     }
 
-    fn verify(&self, on_read: &mut dyn FnMut(u64)) -> Result<(), IndexError> {
+    fn verify(&self, start: &[u8], on_read: &mut dyn FnMut(&[u8], u64)) -> Result<(), IndexError> {
         // Corruption replaces the member, so a second pass must confirm it.
-        self.verify_files(on_read).or_else(|_| self.verify_files(on_read))
+        self.verify_files(start, on_read)
+            .or_else(|_| self.verify_files(start, on_read))
     }
 
     fn compact(&self, bytes_max: u64) -> Result<(), IndexError> {

@@ -5,6 +5,8 @@ use rocksdb::{
     LruCacheOptions, Options,
 };
 
+use crate::data_dir::FileBudget;
+
 /// Number of tombstones, among twice as many consecutive rows, at which RocksDB compacts a table file. A scan
 /// skips them in about 0.2 ms.
 pub(super) const DENSE_TOMBSTONES: usize = 512;
@@ -108,8 +110,10 @@ impl RocksOptions {
         options.set_level_zero_stop_writes_trigger(80);
         // Write dirty pages back continuously, so that they do not delay the fdatasync of the log.
         options.set_bytes_per_sync(1 << 20);
-        // -1: keep all table files open, so that a read never has to open one.
-        options.set_max_open_files(-1);
+        // A read that must not block fails with `Incomplete` instead of opening a table file.
+        options.set_max_open_files(FileBudget::of_process().index.map_or(-1, i32::from));
+        // With the default of 64 shards, a shard would close files long before the limit.
+        options.set_table_cache_num_shard_bits(2);
         options.set_stats_dump_period_sec(0);
         options.set_stats_persist_period_sec(0);
         // Forward RocksDB messages to the log of the node, instead of LOG files.

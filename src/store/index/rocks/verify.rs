@@ -3,6 +3,8 @@
 //! The open index has its manifest and many blocks in memory, and would not notice their corruption before
 //! its next start. A second, read-only instance without a cache therefore reads the files.
 
+use std::io::ErrorKind;
+use std::path::Path;
 use std::time::Duration;
 
 use rocksdb::statistics::Ticker;
@@ -10,6 +12,7 @@ use rocksdb::{DB, ReadOptions};
 
 use super::errors::engine_error;
 use super::{RocksIndex, RocksOptions, read_state};
+use crate::data_dir::FileBudget;
 use crate::index::{Index, IndexError};
 
 const READAHEAD_BYTES: usize = 512 << 10;
@@ -18,17 +21,32 @@ const EIO_RETRY_DELAY: Duration = Duration::from_secs(if cfg!(test) { 0 } else {
 
 impl RocksIndex {
     /// Memory: the index and filter blocks of all files, about 2 bytes for each key.
-    pub(super) fn verify_files(&self, on_read: &mut dyn FnMut(u64)) -> Result<(), IndexError> {
-        retry_after_eio(|| self.read_files(on_read))
+    pub(super) fn verify_files(
+        &self,
+        start: &[u8],
+        on_read: &mut dyn FnMut(&[u8], u64),
+    ) -> Result<(), IndexError> {
+        retry_after_eio(|| self.read_files(start, on_read))
     }
 
-    fn read_files(&self, on_read: &mut dyn FnMut(u64)) -> Result<(), IndexError> {
+    fn read_files(&self, start: &[u8], on_read: &mut dyn FnMut(&[u8], u64)) -> Result<(), IndexError> {
         let failed = |error| engine_error("verify", &self.dir, &error);
+        let files = self.db.live_files().map_err(failed)?.len();
+        if let Some(limit) = FileBudget::of_process().index
+            && files > usize::from(limit)
+        {
+            return Err(IndexError::Engine {
+                op: "verify",
+                dir: self.dir.clone(),
+                detail: format!("too many files to open: {files}, limit {limit}; raise ulimit -n"),
+            });
+        }
         let uncached = RocksOptions {
             block_cache_bytes: 0,
             ..RocksOptions::default()
         };
         let mut options = uncached.build();
+        options.set_max_open_files(-1);
         options.enable_statistics();
         options.set_max_sequential_skip_in_iterations(u64::MAX);
         options.set_max_file_opening_threads(1);
@@ -51,9 +69,9 @@ impl RocksIndex {
         #[expect(deprecated)]
         read_options.set_ignore_range_deletions(true);
         let mut rows = db.raw_iterator_opt(read_options);
-        rows.seek_to_first();
+        rows.seek(start);
         while let Some((key, value)) = rows.item() {
-            on_read((key.len() + value.len()) as u64);
+            on_read(key, (key.len() + value.len()) as u64);
             rows.next();
         }
         rows.status().map_err(failed)?;
@@ -72,6 +90,29 @@ impl RocksIndex {
             reason: reason.to_owned(),
         })
     }
+}
+
+/// Checks that no table file is missing or truncated. With a limit on its open files, RocksDB opens only 16
+/// of them at its start, and would later report a missing one as an I/O error.
+pub(super) fn check_table_files(db: &DB, dir: &Path) -> Result<(), IndexError> {
+    let failed = |error| engine_error("open", dir, &error);
+    // A compaction may already run.
+    db.disable_file_deletions().map_err(failed)?;
+    for table in db.live_files().map_err(failed)? {
+        let file = dir.join(table.name.trim_start_matches('/'));
+        let is_incomplete = match std::fs::metadata(&file) {
+            Ok(found) => found.len() < table.size as u64,
+            Err(error) => error.kind() == ErrorKind::NotFound,
+        };
+        if is_incomplete {
+            return Err(IndexError::Corruption {
+                file,
+                offset: 0,
+                reason: "table file is missing or truncated".to_owned(),
+            });
+        }
+    }
+    db.enable_file_deletions().map_err(failed)
 }
 
 /// Repeats `read` once after EIO. A second EIO indicates a bad sector, and is returned as corruption.
@@ -95,6 +136,30 @@ fn retry_after_eio(mut read: impl FnMut() -> Result<(), IndexError>) -> Result<(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_missing_table_file_is_found_at_the_start_with_few_open_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut options = RocksOptions::default().build();
+        options.set_max_open_files(20);
+        options.set_disable_auto_compactions(true);
+        let open = || RocksIndex::open_with(dir.path(), options.clone(), 1 << 20);
+        let index = open().unwrap();
+        for key in 0..6 {
+            index.db.put(crate::index::format::user_key(&[key]), b"").unwrap();
+            index.db.flush().unwrap();
+        }
+        let tables = index.db.live_files().unwrap();
+        drop(index);
+        for table in tables {
+            let file = dir.path().join(table.name.trim_start_matches('/'));
+            let bytes = std::fs::read(&file).unwrap();
+            std::fs::remove_file(&file).unwrap();
+            assert!(matches!(open(), Err(IndexError::Corruption { .. })), "{file:?}");
+            std::fs::write(&file, bytes).unwrap();
+        }
+        assert!(open().is_ok());
+    }
 
     #[test]
     fn a_single_eio_is_no_corruption() {

@@ -1,6 +1,7 @@
 //! `kvctl check`
 
 mod bisect;
+mod parts;
 mod replicas;
 
 use clap::Subcommand;

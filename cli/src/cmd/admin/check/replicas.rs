@@ -1,17 +1,18 @@
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use nezha_api::v1::{HashRequest, HashResponse, Member};
 use nezha_client::ClientError;
-use nezha_status::replicas::{
-    Comparer, HashComparison, HashResult, compare_hashes, hash_at_common_index, majority_hash,
-};
+use nezha_status::replicas::{Comparer, HashComparison, HashResult, compare_hashes, majority_hash};
+use nezha_support::errln;
 use serde::Serialize;
 use tonic::Code;
 
 use super::bisect::{DifferingKey, first_inconsistency};
+use super::parts::{Parts, add_part};
 use crate::args::Format;
 use crate::cmd::admin::members::members;
+use crate::cmd::backup::progress::ByteProgress;
 use crate::context::Context;
 use crate::error::{CliError, Exit, cause, check_access};
 use crate::output::{format_bytes, format_table, print, print_json, print_json_list};
@@ -24,10 +25,13 @@ Examples:
   kvctl check replicas --prefix user/ --keys-only
   kvctl check replicas -w json
 
-Compares the hashes of all members at one log index, also during writes. Each member reads and
+Compares the hashes of all members, also during writes. Each member reads and
 verifies all its values, which can take long; --keys-only is fast, but does not find a value that
 differs with the same revision and length. If replicas are inconsistent, finds the first key that
 differs. Without --prefix, the hashes include the history, leases and alarms.
+Shows its progress on stderr, and has no time limit without --timeout. Compares a large or slow
+store in parts, each at its own log index. HASH is then comparable only within one run, and KEYS
+and BYTES of inconsistent replicas may be too high.
 Exits with 0 if all replicas are equal, 9 if two are inconsistent, 8 if a member has corrupt values
 and the others are equal, 10 if a member does not respond or has no common log index, 3, 4 or 5 if
 the list of members is unavailable.
@@ -38,8 +42,11 @@ key_encoding, present_on, missing_on). jsonl prints one replica per line.";
 
 /// Timeout of requests that read no data.
 const QUICK_TIMEOUT: Duration = Duration::from_secs(3);
-/// Default timeout of a hash; also the maximum of the server.
-const HASH_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Timeout of a hash. Only the smallest part can reach it: one key, and one revision of the history.
+const HASH_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long a part is repeated for a member that has hashed the earlier parts. It may be restarting.
+const RETRY_PERIOD: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Hexadecimal digits of a hash in the table; JSON has all of them.
 const HASH_DIGITS: usize = 16;
 
@@ -63,8 +70,8 @@ pub async fn run(context: &Context, args: ReplicasArgs) -> Result<(), CliError> 
         system_start: args.prefix.is_none().then(Default::default),
         ..HashRequest::default()
     };
-    let timeout = context.time_left(HASH_TIMEOUT);
-    let compared = tokio::time::timeout(timeout, compare(context, &range, timeout)).await;
+    let timeout = context.time_left(Duration::MAX);
+    let compared = tokio::time::timeout(timeout, compare(context, &range)).await;
     let report = compared.map_err(|_| CliError::Member {
         exit: Exit::Timeout,
         text: format!(
@@ -84,44 +91,111 @@ pub async fn run(context: &Context, args: ReplicasArgs) -> Result<(), CliError> 
     }
 }
 
-async fn compare(
-    context: &Context,
-    range: &HashRequest,
-    timeout: Duration,
-) -> Result<ReplicasReport, CliError> {
+async fn compare(context: &Context, range: &HashRequest) -> Result<ReplicasReport, CliError> {
     let client = context.client_with_timeout(context.timeout.min(QUICK_TIMEOUT))?;
     let (mut replicas, routes) = members(context, &client).await?;
     for (replica, route) in replicas.iter_mut().zip(&routes) {
         replica.client_endpoint.clone_from(&route.endpoint);
     }
     let mut comparer = Comparer {
-        hash_client: context.client_with_timeout(timeout)?,
+        hash_client: context.client_with_timeout(HASH_TIMEOUT)?,
         client,
-        members: routes,
+        members: routes.clone(),
     };
-    let results = hash_at_common_index(&comparer, range).await;
-    check_access(&results)?;
-    let comparison = compare_hashes(&results);
+    let mut totals: Vec<HashResult> = replicas.iter().map(|_| Ok(HashResponse::default())).collect();
+    let mut progress = ByteProgress::new(context, "compared", estimate_bytes(&comparer, range).await);
+    let (mut parts, mut part_count) = (Parts::new(range), 0);
     let mut inconsistency = None;
-    if comparison == HashComparison::Inconsistent {
-        let available = replicas.iter().zip(&results).filter(|(_, result)| result.is_ok());
+    // Continues after a difference, because the members of the majority may differ in a later part.
+    loop {
+        let retry_period = if part_count == 0 {
+            Duration::ZERO
+        } else {
+            RETRY_PERIOD
+        };
+        let results = hash_part(&mut parts, &comparer, retry_period).await?;
+        if compare_hashes(&totals) == HashComparison::Inconsistent && results.iter().any(Result::is_err) {
+            // The total of the failed member may be the only evidence of the difference.
+            errln!("warning: a member has failed, so the remaining data is not compared");
+            break;
+        }
+        part_count += 1;
+        let differs = compare_hashes(&results) == HashComparison::Inconsistent;
+        let hashes: Vec<HashResponse> = results.iter().flatten().cloned().collect();
+        add_results(&mut totals, results);
+
+        let available = replicas.iter().zip(&totals).filter(|(_, total)| total.is_ok());
         let available: Vec<&Member> = available.map(|(replica, _)| replica).collect();
-        comparer
-            .members
-            .retain(|route| available.iter().any(|replica| replica.name == route.name));
-        let keys = results.iter().flatten().map(|hash| hash.keys).max();
-        inconsistency = first_inconsistency(&comparer, &available, range, keys.unwrap_or(0)).await;
+        let remaining = routes.iter().zip(&totals).filter(|(_, total)| total.is_ok());
+        comparer.members = remaining.map(|(route, _)| route.clone()).collect();
+        if differs && inconsistency.is_none() {
+            let keys = hashes.iter().map(|hash| hash.keys).max().unwrap_or(0);
+            inconsistency = first_inconsistency(&comparer, &available, &parts.request, keys).await;
+        }
+        if !parts.advance(&hashes) {
+            break;
+        }
+        let compared_bytes = totals.iter().flatten().map(|total| total.bytes).max();
+        progress.set(compared_bytes.unwrap_or(0));
     }
+    let comparison = compare_hashes(&totals);
     Ok(ReplicasReport {
-        replicas: replicas.into_iter().zip(results).collect(),
+        replicas: replicas.into_iter().zip(totals).collect(),
+        part_count,
         keys_only: range.keys_only,
         comparison,
         inconsistency,
     })
 }
 
+/// Returns the size of the keys and values in `range`; 0 if unknown. Members report only their total size.
+async fn estimate_bytes(comparer: &Comparer, range: &HashRequest) -> u64 {
+    if !range.prefix.is_empty() {
+        return 0;
+    }
+    for member in &comparer.members {
+        if let Ok((_, status)) = member.client(&comparer.client).status(&member.endpoint).await {
+            return status.live_bytes;
+        }
+    }
+    0
+}
+
+/// Hashes the current part. Repeats it for `retry_period` while a member is unavailable.
+async fn hash_part(
+    parts: &mut Parts,
+    comparer: &Comparer,
+    retry_period: Duration,
+) -> Result<Vec<HashResult>, CliError> {
+    let mut first_failure: Option<Instant> = None;
+    loop {
+        let results = parts.hash(comparer).await;
+        check_access(&results)?;
+        let is_final = results
+            .iter()
+            .all(|result| result.is_ok() || is_corruption(result));
+        if is_final || first_failure.get_or_insert_with(Instant::now).elapsed() >= retry_period {
+            return Ok(results);
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Adds the `results` of a part to the `totals` of the members that have not failed before.
+fn add_results(totals: &mut [HashResult], results: Vec<HashResult>) {
+    for (total, result) in totals.iter_mut().filter(|total| total.is_ok()).zip(results) {
+        if let (Ok(sum), Ok(part)) = (total.as_mut(), result.as_ref()) {
+            add_part(sum, part);
+        } else {
+            *total = result;
+        }
+    }
+}
+
 struct ReplicasReport {
+    /// Each member with the total of its parts.
     replicas: Vec<(Member, HashResult)>,
+    part_count: u64,
     keys_only: bool,
     comparison: HashComparison,
     inconsistency: Option<DifferingKey>,
@@ -203,8 +277,13 @@ impl ReplicasReport {
             return "The replicas could not be compared: no member returned a hash.".into();
         };
         let data = if self.keys_only { "keys" } else { "keys and values" };
+        let index = if self.part_count > 1 {
+            "log indexes up to"
+        } else {
+            "log index"
+        };
         let state = format!(
-            "log index {}: {} keys, {}",
+            "{index} {}: {} keys, {}",
             first.applied_index,
             first.keys,
             format_bytes(first.bytes)

@@ -212,6 +212,7 @@ impl Sim {
             active_garbage_bytes: active.bytes - active.live,
             data_bytes: self.live_bytes,
             written_bytes: member.written_bytes,
+            snapshot_bytes: 0,
             disk: LocalDisk {
                 free_bytes: self.free_bytes(),
                 needed_bytes: RESERVE_BYTES,
@@ -220,7 +221,6 @@ impl Sim {
             log: LogUsage {
                 purged: member.purged,
                 applied,
-                bytes: bytes_after(member.purged),
                 segment_ends: self
                     .segments
                     .range(..self.active)

@@ -1,0 +1,180 @@
+//! The state of the snapshot that this member needs: the receiver sets it, and gc and the status read it.
+//!
+//! A snapshot is staged next to the live store. If it does not fit, the receiver refuses its header, and gc
+//! frees space. The leader repeats the header, and pins no files in the meantime.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tonic::Status;
+
+/// A refusal is forgotten after this time without another header. A new leader may still have the log.
+const REFUSAL_LIFETIME: Duration = Duration::from_secs(30);
+
+/// Why a snapshot is refused. Sizes are in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum SnapshotRefusal {
+    /// Gc has not finished yet.
+    #[error("the snapshot waits until gc has freed disk space for it")]
+    WaitsForGc,
+    /// Gc cannot free enough.
+    #[error(
+        "no disk space for a snapshot: {} MiB needed, {} MiB missing; enlarge the disk, run gc if it is \
+         manual or paused, or replace the member",
+        .needed_bytes.div_ceil(1 << 20),
+        .missing_bytes.div_ceil(1 << 20)
+    )]
+    NoSpace {
+        /// Size of the staged store.
+        needed_bytes: u64,
+        /// The part of it that is not free.
+        missing_bytes: u64,
+    },
+}
+
+impl SnapshotRefusal {
+    /// Logs the refusal, and returns the status for the leader. The two kinds use different log statements
+    /// on both members, so that repeats of the first one do not suppress the second one.
+    pub(super) fn report(self) -> Status {
+        if self == Self::WaitsForGc {
+            tracing::info!("snapshot postponed, collecting garbage to free space for it");
+            Status::unavailable(self.to_string())
+        } else {
+            tracing::warn!(reason = %self, "snapshot refused");
+            Status::failed_precondition(self.to_string())
+        }
+    }
+}
+
+/// The step that an incoming snapshot has reached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SnapshotStep {
+    /// The transfer has not started.
+    Refused(SnapshotRefusal),
+    /// Chunks arrive.
+    Receiving {
+        /// Bytes that have arrived.
+        bytes: u64,
+        /// The leader's estimate of all bytes; 0 from version 0.3.0.
+        total_bytes: u64,
+        /// Start of the transfer.
+        started: Instant,
+    },
+    /// All chunks are staged.
+    Installing,
+}
+
+/// The state of the incoming snapshot. Clones share it.
+#[derive(Clone, Default)]
+pub struct IncomingSnapshot(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    refused: Option<Refused>,
+    is_gc_exhausted: bool,
+    /// Id and step of the running transfer.
+    running: Option<(u64, SnapshotStep)>,
+}
+
+#[derive(Clone, Copy)]
+struct Refused {
+    reason: SnapshotRefusal,
+    needed_bytes: u64,
+    at: Instant,
+}
+
+impl IncomingSnapshot {
+    /// Returns the current step; `None` if this member needs no snapshot.
+    pub fn step(&self) -> Option<SnapshotStep> {
+        let running = self.0.lock().running.map(|(_, step)| step);
+        running.or_else(|| Some(SnapshotStep::Refused(self.refused()?.reason)))
+    }
+
+    /// Returns the disk space that a refused snapshot needs, in bytes; 0 if there is none.
+    pub fn needed_bytes(&self) -> u64 {
+        self.refused().map_or(0, |refused| refused.needed_bytes)
+    }
+
+    /// Records whether gc has freed all that it can for [`IncomingSnapshot::needed_bytes`].
+    pub fn set_gc_exhausted(&self, is_exhausted: bool) {
+        self.0.lock().is_gc_exhausted = is_exhausted;
+    }
+
+    fn refused(&self) -> Option<Refused> {
+        let refused = self.0.lock().refused;
+        refused.filter(|refused| refused.at.elapsed() < REFUSAL_LIFETIME)
+    }
+
+    /// Checks that a snapshot fits. After gc it may use the reserve, because it frees the old store.
+    pub(super) fn admit(
+        &self,
+        needed_bytes: u64,
+        free_bytes: u64,
+        reserve_bytes: u64,
+    ) -> Result<(), SnapshotRefusal> {
+        let mut state = self.0.lock();
+        let reason = if state.is_gc_exhausted {
+            let missing_bytes = needed_bytes.saturating_sub(free_bytes);
+            (missing_bytes > 0).then_some(SnapshotRefusal::NoSpace {
+                needed_bytes,
+                missing_bytes,
+            })
+        } else {
+            (needed_bytes > free_bytes.saturating_sub(reserve_bytes)).then_some(SnapshotRefusal::WaitsForGc)
+        };
+        let at = Instant::now();
+        state.refused = reason.map(|reason| Refused {
+            reason,
+            needed_bytes,
+            at,
+        });
+        reason.map_or(Ok(()), Err)
+    }
+
+    pub(super) fn set_step(&self, transfer_id: u64, step: SnapshotStep) {
+        self.0.lock().running = Some((transfer_id, step));
+    }
+
+    /// Records the end of a transfer, unless another one has replaced it.
+    pub(super) fn end(&self, transfer_id: u64) {
+        let mut state = self.0.lock();
+        if state.running.take_if(|(id, _)| *id == transfer_id).is_some() {
+            // A header that was refused in the meantime has competed with this transfer for space.
+            state.refused = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn missing_space_is_reported_only_after_gc() {
+        let incoming = IncomingSnapshot::default();
+        assert_eq!(incoming.admit(100, 110, 10), Ok(()));
+        assert_eq!(incoming.admit(100, 109, 10), Err(SnapshotRefusal::WaitsForGc));
+        assert_eq!(incoming.needed_bytes(), 100);
+
+        incoming.set_gc_exhausted(true);
+        assert_eq!(incoming.admit(100, 100, 10), Ok(()), "the reserve suffices");
+        assert_eq!(incoming.step(), None);
+        let refusal = incoming.admit(100 << 20, 70 << 20, 10).unwrap_err();
+        assert!(refusal.to_string().contains("100 MiB needed, 30 MiB missing"));
+        assert_eq!(incoming.step(), Some(SnapshotStep::Refused(refusal)));
+
+        tokio::time::advance(REFUSAL_LIFETIME).await;
+        assert_eq!((incoming.step(), incoming.needed_bytes()), (None, 0));
+    }
+
+    #[test]
+    fn a_refusal_ends_with_the_transfer_that_took_the_space() {
+        let incoming = IncomingSnapshot::default();
+        incoming.set_step(1, SnapshotStep::Installing);
+        incoming.admit(100, 50, 10).unwrap_err();
+        incoming.end(1);
+        assert_eq!(incoming.step(), None);
+    }
+}
