@@ -219,7 +219,7 @@ impl Report {
             only_reads(WritesRejected, format!("rejects writes: {}", status.write_error))
         } else if let Some(entry) = self.slow_commit() {
             only_reads(SlowCommit, format!("writes wait: {entry}"))
-        } else if let Some(member) = select(|member| !member.status.read_error.is_empty()).next() {
+        } else if let Some(member) = select(|member| member.fails_reads()).next() {
             let (name, error) = (&member.name, &member.status.read_error);
             unhealthy(format!("reads through {name} fail: {error}"))
         } else if let Some(member) = select(|member| member.has(Waiting)).next() {
@@ -275,7 +275,7 @@ impl Report {
                     add(*kind, text);
                 }
             }
-            if self.available && member.status.ready && !member.status.read_error.is_empty() {
+            if self.available && member.fails_reads() {
                 add(ProblemKind::ReadsFail, &member.status.read_error);
             }
             for warning in &member.status.warnings {
@@ -371,6 +371,11 @@ impl MemberReport {
             clock: Some(clock),
             ..MemberReport::default()
         }
+    }
+
+    /// Whether reads fail although the member is ready. A new member has no leader before its snapshot.
+    fn fails_reads(&self) -> bool {
+        self.status.ready && !self.status.read_error.is_empty()
     }
 
     fn unstarted(member: &Member) -> Self {

@@ -158,3 +158,16 @@ fn a_deposed_leader_does_not_decide() {
     assert_eq!(kinds(&report), [ReadsFail]);
     assert_eq!((report.leader().unwrap().id, report.members[0].lag), (2, Some(5)));
 }
+
+/// Regression: the summary reported an election while a new member received its snapshot.
+#[test]
+fn the_summary_omits_the_read_error_of_a_member_that_is_not_ready() {
+    let report = report(|all| {
+        all[1].ready = false;
+        all[1].read_error = "no leader".into();
+    });
+    assert_eq!(
+        report.summary,
+        "The cluster is available, but unhealthy: see the errors of n2."
+    );
+}
