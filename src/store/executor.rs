@@ -17,6 +17,9 @@ use tokio::sync::oneshot;
 
 /// Runs before [`exit_process`] ends the process. The server sets it, to write its queued log lines.
 pub static BEFORE_EXIT: OnceLock<fn()> = OnceLock::new();
+/// May replace the code of [`Executor::exit`]. The node sets it, to report a lost data directory as the
+/// cause.
+pub static EXIT_CODE_OVERRIDE: OnceLock<fn() -> Option<i32>> = OnceLock::new();
 
 /// Blocking work.
 pub type Work = Box<dyn FnOnce() + Send>;
@@ -195,7 +198,7 @@ impl Executor {
     /// Calls [`exit_process`]. In a simulation, returns and ends the node soon.
     pub fn exit(&self, code: i32) {
         match &self.0 {
-            None => exit_process(code),
+            None => exit_process(EXIT_CODE_OVERRIDE.get().and_then(|run| run()).unwrap_or(code)),
             Some(simulated) => simulated.exit(code),
         }
     }

@@ -47,7 +47,9 @@ pub use apply::apply_entries;
 pub use apply::{ApplyContext, ApplyResult, Change, Relocation};
 pub use data_dir::disk_budget::{Disk, DiskBudget, MeasuredDisk, PendingWrite, WriteKind};
 pub use error::{FatalCause, StoreError, caused_by_no_space};
-pub use executor::{BEFORE_EXIT, Executor, JoinError, SimulatedExecutor, Work, exit_process};
+pub use executor::{
+    BEFORE_EXIT, EXIT_CODE_OVERRIDE, Executor, JoinError, SimulatedExecutor, Work, exit_process,
+};
 pub use gc::obsolete_files::PinnedBy;
 pub use gc::segment_stats::{StoreActivity, StoreStats};
 pub use hash::{HashError, HashOptions};

@@ -5,36 +5,69 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
-use nezha_store::Store;
+use nezha_store::{EXIT_CODE_OVERRIDE, Executor, Store};
 use nezha_vlog::format::segment_path;
 
 use super::exit::NodeError;
 
 /// Interval between two checks.
 const INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum time by which a hanging disk delays the exit after a fatal error.
+const FAILURE_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Waits until a part of the data directory is gone, and returns the error that ends the node.
-pub(super) async fn wait_lost(store: Arc<Store>) -> NodeError {
+/// The store of this process, and the log directory with which it was opened.
+static WATCHED: OnceLock<(Arc<Store>, File)> = OnceLock::new();
+
+/// Records the directory of `store`. Must precede the start of Raft, which acknowledges writes.
+pub(super) fn watch(store: Arc<Store>) -> Result<(), NodeError> {
     let log_dir = store.data().log_dir();
     #[expect(clippy::disallowed_methods, reason = "only pins the inode of a directory")]
-    let original = match File::open(&log_dir) {
-        Ok(original) => Arc::new(original),
-        Err(source) => {
-            let what = format!("opening {} failed", log_dir.display());
-            return NodeError::System { what, source };
+    let original = File::open(&log_dir).map_err(|source| {
+        if means_gone(&source) {
+            return NodeError::DirectoryLost(log_dir.display().to_string());
         }
-    };
+        let what = format!("opening {} failed", log_dir.display());
+        NodeError::System { what, source }
+    })?;
+    WATCHED.get_or_init(|| (store, original));
+    let _ = EXIT_CODE_OVERRIDE.set(report_if_lost);
+    Ok(())
+}
+
+/// Waits until a part of the data directory is gone, and returns the error that ends the node.
+pub(super) async fn wait_lost(executor: Executor) -> NodeError {
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let (checked, original) = (store.clone(), original.clone());
-        let check = move || find_lost(&checked, &original);
-        if let Ok(Some(path)) = store.executor().spawn_blocking(check).await {
-            return NodeError::DirectoryLost(path.display().to_string());
+        if let Ok(Some(error)) = executor.spawn_blocking(check).await {
+            return error;
         }
     }
+}
+
+/// Checks the directory after a fatal error, which may be only a symptom of its loss. Blocking.
+pub(super) fn check_after_failure() -> Option<NodeError> {
+    let (sender, receiver) = mpsc::channel();
+    let started = Executor::default().spawn_thread("check-directory", move || {
+        let _ = sender.send(check());
+    });
+    started.ok()?;
+    receiver.recv_timeout(FAILURE_CHECK_TIMEOUT).ok()?
+}
+
+/// Logs the loss of the directory and returns its exit code, for components that end the process directly.
+fn report_if_lost() -> Option<i32> {
+    let error = check_after_failure()?;
+    tracing::error!("{error}");
+    Some(error.exit_code())
+}
+
+fn check() -> Option<NodeError> {
+    let (store, original_log_dir) = WATCHED.get()?;
+    let path = find_lost(store, original_log_dir)?;
+    Some(NodeError::DirectoryLost(path.display().to_string()))
 }
 
 fn find_lost(store: &Store, original_log_dir: &File) -> Option<PathBuf> {

@@ -224,6 +224,9 @@ impl Node {
         phase.set(Phase::Opening);
         let (store, writer) = open_store(&config, &parts, &data).await?;
         let store = Arc::new(store);
+        if !executor.is_simulated() {
+            lost_directory::watch(store.clone())?;
+        }
         let peers = Arc::new(data.peers().map_err(BootstrapError::from)?);
         let is_new = is_new_store(&store);
         let peer_identity = Arc::new(PeerIdentity::new(&identity, peers, executor));

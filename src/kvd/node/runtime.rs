@@ -46,7 +46,7 @@ async fn serve(config: Config, parts: NodeParts, mut stop: StopRequests) -> Resu
         started = Node::start(config, parts) => {
             let mut node = started?;
             let reporter = tokio::spawn(systemd::report_state(node.state.clone()));
-            let lost = lost_directory::wait_lost(node.store().clone());
+            let lost = lost_directory::wait_lost(node.store().executor().clone());
             let ended = tokio::select! {
                 error = lost => Some(error),
                 error = node.ended() => Some(error),

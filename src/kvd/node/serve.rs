@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 
-use super::{exit, replacement, runtime, signals, systemd};
+use super::{exit, lost_directory, replacement, runtime, signals, systemd};
 use crate::node::NodeParts;
 use nezha_api::errors::{set_translation, translate};
 use nezha_server::ETCD_VERSION;
@@ -59,6 +59,7 @@ fn run_configured(program: &str, config: Config, parts: impl FnOnce(&Config) -> 
     let Err(error) = runtime::run(config, parts) else {
         return 0;
     };
+    let error = lost_directory::check_after_failure().unwrap_or(error);
     systemd::set_status(&translate(error.to_string()).replace('\n', " "));
     // A new start can repair this corruption, but the unit does not restart kvd after its exit code.
     let is_repairable = matches!(error, exit::NodeError::Corruption { was_ready: true, .. });

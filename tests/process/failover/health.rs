@@ -117,10 +117,30 @@ fn a_member_ends_when_its_data_directory_is_gone() {
     for lose in [delete_segments, replace_log, rename] {
         let mut cluster = Cluster::serving(1);
         lose(&cluster.nodes[0].dir);
-        let (code, log) = cluster.nodes[0].ends();
-        assert_eq!(code, WRONG_DIRECTORY, "{log}");
-        assert!(log.contains("the data directory is gone"), "{log}");
+        assert_ends_without_directory(&mut cluster);
     }
+}
+
+/// Regression: the log writer noticed the loss first, and reported a failed disk.
+#[test]
+fn a_failed_write_reports_that_the_data_directory_is_gone() {
+    let options = ["--log-segment-bytes=1MiB"];
+    let mut cluster = Cluster::new(1).with_options(&options).start_and_serve();
+    block_on(async {
+        let (conn, dir) = (cluster.nodes[0].conn(), &cluster.nodes[0].dir);
+        fs::rename(dir, dir.with_extension("moved")).unwrap();
+        for _ in 0..2 {
+            // The second put needs a new segment.
+            let _ = conn.put("key", vec![0_u8; 1 << 20]).await;
+        }
+    });
+    assert_ends_without_directory(&mut cluster);
+}
+
+fn assert_ends_without_directory(cluster: &mut Cluster) {
+    let (code, log) = cluster.nodes[0].ends();
+    assert_eq!(code, WRONG_DIRECTORY, "{log}");
+    assert!(log.contains("the data directory is gone"), "{log}");
 }
 
 #[test]
