@@ -45,7 +45,7 @@ pub enum ProblemKind {
     FileError,
     /// A member cannot apply committed entries.
     ApplyStall,
-    /// A member still replays its log.
+    /// A member is still catching up, from the log or from a snapshot.
     NotReady,
     /// An endpoint is not in the list of members.
     NotMember,

@@ -342,7 +342,7 @@ impl MemberReport {
         ];
         errors.extend(faults.into_iter().filter(|(_, text)| !text.is_empty()));
         if !status.ready {
-            errors.push((NotReady, "not ready: still replaying the Raft log".into()));
+            errors.push((NotReady, "not ready: still catching up".into()));
         }
         if Some(header.cluster_id) != cluster {
             let id = cluster_id(header.cluster_id);

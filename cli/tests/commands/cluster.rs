@@ -143,10 +143,7 @@ fn corrupt_files_and_starting_members_are_shown() {
         words[3].ends_with("vlog/7 offset 4096: CRC differs (3 times)"),
         "{words:?}"
     );
-    assert!(
-        words[4].ends_with("not ready: still replaying the Raft log"),
-        "{words:?}"
-    );
+    assert!(words[4].ends_with("not ready: still catching up"), "{words:?}");
 }
 
 #[test]

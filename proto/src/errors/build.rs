@@ -73,7 +73,7 @@ pub fn timed_out(node: &str, waiting_for: &str) -> CallError {
     transient(Reason::TimedOut, node, text, Duration::ZERO)
 }
 
-/// The member is still replaying its Raft log. `progress` completes "is starting: ...".
+/// The member is not ready yet. `progress` completes "is starting: ...".
 pub fn not_ready(node: &str, progress: &str) -> CallError {
     let text = format!("{node} is starting: {progress}; retry, or use another member");
     transient(Reason::NotReady, node, text, LIFECYCLE_RETRY_DELAY)

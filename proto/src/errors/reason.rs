@@ -27,7 +27,7 @@ reasons! {
     OutcomeUnknown: "OUTCOME_UNKNOWN", DeadlineExceeded, false;
     /// The deadline passed before the command was proposed or the read was confirmed.
     TimedOut: "TIMED_OUT", Unavailable, true;
-    /// The member is still replaying its Raft log after a start, cannot apply committed entries, or has other
+    /// The member is still catching up after a start, cannot apply committed entries, or has other
     /// keys than the majority.
     NotReady: "NOT_READY", Unavailable, true;
     /// The member is shutting down. Not proposed.

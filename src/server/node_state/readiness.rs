@@ -190,16 +190,13 @@ impl Readiness {
         }
     }
 
-    /// Checks that this node accepts local reads. Errors: STOPPING; NOT_READY while it replays its log.
+    /// Checks that this node accepts local reads. Errors: STOPPING; NOT_READY until it has caught up.
     pub fn check_local_read(&self) -> Result<(), CallError> {
         self.check_not_stopping()?;
         if self.ready.load(Ordering::Acquire) {
             Ok(())
         } else {
-            Err(errors::not_ready(
-                &self.responder.name,
-                "still replaying the Raft log",
-            ))
+            Err(errors::not_ready(&self.responder.name, "still catching up"))
         }
     }
 

@@ -198,7 +198,7 @@ impl Client {
 
     /// Checks whether the member at `endpoint` serves linearizable reads, by reading `key`. Not retried.
     ///
-    /// Errors: the member is unreachable, still replays its Raft log, or knows no leader with a majority.
+    /// Errors: the member is unreachable, is still catching up, or knows no leader with a majority.
     pub async fn check_linearizable_read(
         &self,
         endpoint: &str,

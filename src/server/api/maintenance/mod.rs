@@ -111,10 +111,12 @@ impl MaintenanceHandler {
 
     /// Checks this member without the others. Does not wait.
     pub fn local_checks(&self) -> Vec<HealthCheck> {
-        let replay = if self.readiness.is_ready() {
+        let not_ready = if self.readiness.is_ready() {
             ""
+        } else if self.readiness.was_ready() {
+            "stopping"
         } else {
-            "still replaying the Raft log"
+            "still catching up"
         };
         let health = self.raft.health();
         let corruption = health.corruption.unwrap_or_default();
@@ -123,7 +125,7 @@ impl MaintenanceHandler {
         let write_error = self.proposer.write_error();
         let write_error = write_error.map_or_else(String::new, |status| status.message);
         vec![
-            HealthCheck::new("serializable_read", Affects::Reads, replay.to_owned()),
+            HealthCheck::new("serializable_read", Affects::Reads, not_ready.to_owned()),
             HealthCheck::new("data_corruption", Affects::Reads, corruption.to_owned()),
             HealthCheck::new("disk", Affects::Reads, disk.unwrap_or_default()),
             HealthCheck::new("apply", Affects::Reads, stall.unwrap_or_default()),

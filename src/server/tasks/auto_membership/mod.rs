@@ -303,8 +303,7 @@ impl AutoMembership {
         join_all(checks).await.into_iter().collect()
     }
 
-    /// Returns the status of another member. Errors: it does not respond with its id, or still replays its
-    /// log.
+    /// Returns the status of another member. Errors: it does not respond with its id, or is not ready.
     async fn status(&self, member: &MemberInfo) -> Result<StatusResponse, String> {
         let request = async {
             let mut client = member_client::connect(&self.dialer, &self.node.raft, member).await?;
@@ -314,7 +313,7 @@ impl AutoMembership {
         let limit = self.node.raft.timing().attempt_timeout();
         match timeout(limit, request).await {
             Ok(Ok(status)) if status.get_ref().ready => Ok(status.into_inner()),
-            Ok(Ok(_)) => Err("still replaying the Raft log".to_owned()),
+            Ok(Ok(_)) => Err("still catching up".to_owned()),
             Ok(Err(reason)) => Err(reason),
             Err(_) => Err(format!("no response within {limit:?}")),
         }
