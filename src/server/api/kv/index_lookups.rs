@@ -24,7 +24,7 @@ const BATCH_KEYS_MAX: u64 = 256;
 const THREADS_MAX: usize = 64;
 
 /// The entry of a key, and the SuperVersion from which it comes.
-pub(super) type LookupResult = Result<Option<(Arc<SuperVersion>, IndexEntry)>, StoreError>;
+pub type LookupResult = Result<Option<(Arc<SuperVersion>, IndexEntry)>, StoreError>;
 
 /// A waiting lookup.
 struct Lookup {
@@ -46,7 +46,7 @@ impl IndexLookups {
     }
 
     /// Looks up `key`. The receiver fails only if the node is stopping.
-    pub(super) fn get(&self, key: Bytes) -> oneshot::Receiver<LookupResult> {
+    pub fn get(&self, key: Bytes) -> oneshot::Receiver<LookupResult> {
         let (result, receiver) = oneshot::channel();
         let _ = self.queue.send(Lookup { key, result });
         receiver

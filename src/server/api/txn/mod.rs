@@ -4,6 +4,7 @@
 //! This module validates requests, limits their memory and creates responses. `store/txn/` evaluates them.
 
 mod lost_response;
+mod prefetch;
 mod read;
 mod response;
 mod streamed;
@@ -199,6 +200,7 @@ impl TxnHandler {
     /// Runs a transaction that writes, and whose structure is valid.
     async fn write(self: &Arc<Self>, request: TxnRequest, mut call: CallContext) -> Reply<TxnResponse> {
         validate::sizes(&request, self.value_bytes_max)?;
+        self.prefetch_index(&request, &call).await?;
         let permit = self.admit_ranges(&request, &call).await?;
         if let cost @ 1.. = validate::range_overlap(&request).max(count_items(&request) / ITEMS_PER_SLOT) {
             self.proposer.admit_range_write(cost, &mut call).await?;

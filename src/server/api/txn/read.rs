@@ -222,6 +222,7 @@ impl TxnHandler {
         for range in reads(&request) {
             self.readiness.check_applied(range.revision.cast_unsigned())?;
         }
+        self.prefetch_index(&request, call).await?;
         let (result, permit) = self.read_counted(request, call).await?;
         Ok((result.map_err(|failure| self.call_error(failure))?, permit))
     }
