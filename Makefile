@@ -64,7 +64,7 @@ help:
 	@echo "make paper-short  run YCSB on Nezha and on the paper's baseline, with the build of make run (under ten minutes)"
 	@echo "make paper        run the paper's comparison with its baselines, and create a report (four hours, resumable)"
 	@echo "make bench-short  a part of make bench that shows the effect of a change in ten minutes, plus the build"
-	@echo "make scale        measure gets and puts with up to 50 million keys on one node, and plot them (about an hour, resumable)"
+	@echo "make scale        measure one and three members with much more data than memory, and create a report (needs root, resumable)"
 	@echo "make report       create the reports again from the existing results of the benchmarks"
 
 run: build
@@ -157,7 +157,7 @@ bench bench-short paper paper-short scale:
 	benches/suite/run.py $@ --output "$(BENCH_OUTPUT)" $(BENCH_OPTIONS)
 	deploy/setup/python.sh benches/suite/run.py report "$(BENCH_OUTPUT)"
 
-paper: deps-paper
+paper scale: deps-paper
 bench bench-short paper scale: build-bench
 paper-short: build-baseline
 
@@ -169,7 +169,7 @@ build-baseline: deps-baseline
 	deploy/setup/build.sh release kvd kvctl baseline
 
 report: deps-bench
-	for results in "$(BENCH_DIR)"/{bench,bench-short,paper,paper-short,scale,watch}.jsonl; do \
+	for results in "$(BENCH_DIR)"/{bench,bench-short,paper,paper-short,scale,keys,watch}.jsonl; do \
 	    if [ -e "$$results" ]; then deploy/setup/python.sh benches/suite/run.py report "$$results"; fi; \
 	done
 

@@ -89,6 +89,11 @@ RUSTFMT = Need("rustfmt (rustup component add rustfmt)", "cargo fmt --version")
 CLIPPY = Need("clippy (rustup component add clippy)", "cargo clippy --version")
 GIT = Need("git, and a clone instead of an archive", "git ls-files --error-unmatch Makefile")
 RELEASE = Need("a clone with the commit of the last release", 'eval "$(grep ^COMMIT= tests/e2e/releases/build.sh)"; git cat-file -e "$COMMIT"')
+MEMORY_LIMIT = Need(
+    "root with writable cgroups, and their memory controller",
+    "deploy/setup/python.sh -c 'import memory_limit\nwith memory_limit.MemoryLimit(1 << 30): pass'",
+)
+H2LOAD = Need("the package nghttp2-client", "h2load --version")
 OPENSSL = Need("the package openssl", "openssl version")
 PLOTS = Need("the packages python3-jinja2 and python3-matplotlib", "deploy/setup/python.sh -c 'import jinja2, matplotlib'")
 PROMETHEUS = Need("the packages prometheus and curl", "prometheus --version; promtool --version; curl --version")

@@ -217,6 +217,15 @@ def upgrade(job):
     yield Task(command, HARNESS, "nezha-jepsen upgrade", [*PROGRAMS_AND_TESTS, "release"], slots=4, check=check_upgrade)
 
 
+def scale(job):
+    run, work = "deploy/setup/python.sh benches/suite/run.py", LOGS / "scale"
+    steps = "--steps one:200MB:16KiB,segments:100,three:100MB:4KiB,replica"
+    sizes = "--seconds 1 --settle 3 --minutes 1 --backup-bytes 100MB --garbage-bytes 600MB"
+    measure = f"{run} scale --bin-dir {PROGRAMS} --work-dir {work} {steps} {sizes}"
+    command = f"rm -rf {work} && {measure} && {run} report {work}/scale.jsonl"
+    yield Task(command, [machine.MEMORY_LIMIT, machine.H2LOAD, machine.PLOTS], "scale", slots=4)
+
+
 def client(job):
     yield pytest("client/test_examples.py -k 'not golang'", after=PROGRAMS_AND_TESTS)
     yield pytest("client/test_grpc.py", machine.GRPC_PYTHON)
@@ -315,5 +324,8 @@ SYSTEMS = {
     "pods": Section("Nezha runs as pods on a real Kubernetes node", pods, "kubernetes seaweedfs", shards=2),
     "package": Section("the Debian package and all recoveries on three machines with systemd; workflows", package, "package actionlint"),
 }
-ONLY_COMPLETE = {"upgrade": Section("a cluster of the last release and this build, under load and faults", upgrade, "clang")}
+ONLY_COMPLETE = {
+    "upgrade": Section("a cluster of the last release and this build, under load and faults", upgrade, "clang"),
+    "scale": Section("each kind of step of `make scale`, with little data", scale, "h2load"),
+}
 SECTIONS = ONLY_BUILDS | PRODUCT | SYSTEMS | ONLY_COMPLETE

@@ -81,10 +81,10 @@ def die_with_parent():
     LIBC.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
-def free_ports(count):
+def free_ports(count, candidates=PORTS):
     """Free ports below the ephemeral range, so that no connection takes the port of a restarting node."""
     ports = []
-    for port in random.sample(PORTS, len(PORTS)):
+    for port in random.sample(candidates, len(candidates)):
         if len(ports) == count:
             break
         with socket.socket() as probe:
@@ -94,7 +94,7 @@ def free_ports(count):
                 continue
         ports.append(port)
     if len(ports) < count:
-        raise Failed(f"cannot find {count} free ports from {PORTS.start} to {PORTS.stop - 1}")
+        raise Failed(f"cannot find {count} free ports from {candidates[0]} to {candidates[-1]}")
     return ports
 
 
@@ -160,10 +160,10 @@ class Cluster:
     # Called in each child process before exec.
     join = staticmethod(lambda: None)
 
-    def __init__(self, binary, directory, node_count=NODES):
+    def __init__(self, binary, directory, node_count=NODES, port_range=PORTS):
         self.binary = str(binary)
         self.directory = pathlib.Path(directory)
-        ports = free_ports(2 * node_count)
+        ports = free_ports(2 * node_count, port_range)
         self.nodes = range(node_count)
         self.client_ports = ports[:node_count]
         self.peer_ports = ports[node_count:]

@@ -55,9 +55,8 @@ class ClustersTest(unittest.TestCase):
         self.assertLess(max(ports), 32768)
         with socket.socket() as taken:
             taken.bind(("127.0.0.1", ports[0]))
-            with mock.patch.object(clusters, "PORTS", range(ports[0], ports[0] + 1)):
-                with self.assertRaisesRegex(clusters.Failed, str(ports[0])):
-                    clusters.free_ports(1)
+            with self.assertRaisesRegex(clusters.Failed, str(ports[0])):
+                clusters.free_ports(1, ports[:1])
 
 
 class Rest(unittest.TestCase):

@@ -1,6 +1,7 @@
 """Limits the memory of processes, including the page cache, with a memory control group (cgroup v2 or v1)."""
 
 import contextlib
+import itertools
 import os
 import pathlib
 import time
@@ -8,6 +9,8 @@ import time
 from clusters import Failed
 
 ROOT = pathlib.Path("/sys/fs/cgroup")
+# Distinguishes the groups of one process.
+NUMBERS = itertools.count()
 
 
 class MemoryLimit:
@@ -34,13 +37,18 @@ class MemoryLimit:
         reasons = "; ".join(tried) or f"no memory controller below {self.root}"
         raise Failed(
             f"cannot limit memory with a control group ({reasons}). Run as root where cgroup v2 has the "
-            "memory controller or v1 has a memory hierarchy, or skip these parts with "
+            "memory controller or v1 has a memory hierarchy. `make paper` skips these parts with "
             "--scan-systems none --memory-systems none"
         )
 
     def join(self):
         """Moves the calling process into the group. The child calls this between fork and exec."""
         (self.path / "cgroup.procs").write_text(str(os.getpid()))
+
+    def oom_kills(self):
+        """Returns the number of processes that the kernel has killed in the group for lack of memory."""
+        file = next(filter(pathlib.Path.exists, (self.path / "memory.events", self.path / "memory.oom_control")))
+        return int(dict(map(str.split, file.read_text().splitlines()))["oom_kill"])
 
     def __exit__(self, *_):
         # The kernel removes a group only after the end of its last process, which may take a moment.
@@ -82,7 +90,7 @@ def candidates(root, own):
 
 def make(parent, file, limit):
     """Creates a group below `parent`. Raises OSError if its memory cannot be limited."""
-    path = parent / f"nezha-bench-{os.getpid()}"
+    path = parent / f"nezha-bench-{os.getpid()}-{next(NUMBERS)}"
     path.mkdir()
     try:
         if not (path / file).exists():

@@ -10,7 +10,6 @@ import itertools
 import os
 import shutil
 import signal
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
@@ -20,7 +19,7 @@ from memory_limit import MemoryLimit, drop_page_cache
 from plan import KILLS, OVER_TIME, PARTS, PHASES, PUBLISHED_SECONDS, RAW, scan_clients_of, turn_of
 from report.figures import Figures
 from report.tables import tables
-from stage import Stage, add_load_options, figures_of
+from stage import Stage, add_load_options, figures_of, sampling
 from units import MIB, median, parse_size, size_name, words
 
 METHOD = """\
@@ -361,27 +360,6 @@ def first_put(cluster, nodes, wait=60):
             if acknowledged:
                 return min(acknowledged)
     raise Failed(f"no put succeeded within {wait} s\n{cluster.log_tails()}")
-
-
-@contextlib.contextmanager
-def sampling(read):
-    """Calls `read` once a second in the background. Yields a growing list of (Unix time, result)."""
-    samples, stop = [], threading.Event()
-
-    def sample():
-        while not stop.wait(1):
-            try:
-                samples.append((time.time(), read()))
-            except Failed as failure:
-                say(failure)
-
-    thread = threading.Thread(target=sample, daemon=True)
-    thread.start()
-    try:
-        yield samples
-    finally:
-        stop.set()
-        thread.join()
 
 
 def gc_series(samples, began):

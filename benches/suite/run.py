@@ -13,13 +13,13 @@ import sys
 sys.dont_write_bytecode = True
 
 import paper
-import scale
 import watch
 from clusters import ROOT, Failed, run_script, say
 from results import Results, machine_facts
+from scale import many_keys, steps
 
 # The module of each mode. A module has MODES, FIXED, METHOD, `add_options`, `measure` and `tables_of`.
-BENCHMARKS = {mode: module for module in (paper, scale, watch) for mode in module.MODES}
+BENCHMARKS = {mode: module for module in (paper, steps, many_keys, watch) for mode in module.MODES}
 
 
 def measure(options):

@@ -1,14 +1,16 @@
 """Creates the clusters of a benchmark, and runs the load generator and kvctl against them."""
 
+import contextlib
 import json
 import os
 import re
 import shutil
 import subprocess
+import threading
 import time
 
 import clusters
-from clusters import NODES, Failed
+from clusters import NODES, Failed, say
 from units import GIB, KIB
 
 # How to measure an operation: the phase of YCSB, its latency series, and properties.
@@ -140,16 +142,16 @@ class Stage:
             "disk_read": (cluster.read() - read) / max(value_bytes, 1) * measured_share,
         }
 
-    def fill(self, cluster, size, first, end, **properties):
+    def fill(self, cluster, size, first, end, timeout=LOAD_LIMIT, **properties):
         """Puts the keys with the numbers from `first` to `end`, and returns the result of `load`."""
         options = self.options
         clients = max(options.clients, min(options.load_clients, LOADED_BYTES // size))
-        result = self.load(cluster, "put", size, clients, LOAD_LIMIT, end, 0, insertstart=first, **properties)
+        result = self.load(cluster, "put", size, clients, timeout, end, 0, insertstart=first, **properties)
         if result["ops"] < end - first:
-            raise Failed(f"only {result['ops']} of {end - first} keys were loaded within {LOAD_LIMIT} s")
+            raise Failed(f"only {result['ops']} of {end - first} keys were loaded within {timeout} s")
         return result
 
-    def scan_all(self, cluster, value_bytes):
+    def scan_all(self, cluster, value_bytes, timeout=600):
         """Reads all keys of the first node in one scan, and returns the metrics.
 
         The client is h2load, which only counts bytes. The load generator would buffer and verify all rows
@@ -161,12 +163,13 @@ class Stage:
         # One call, with windows of 16 MiB and frames of up to 256 KiB.
         arguments = ["-n", 1, "-w", 24, "-W", 24, "-f", "256K", "-d", request]
         arguments += ["-H", "content-type: application/grpc", "-H", "te: trailers"]
+        arguments += [f"http://{cluster.endpoint(0)}/nezha.v1.KvService/Scan"]
 
         def counters():
             return time.monotonic(), cluster.cpu_seconds(), cluster.read()
 
         before = counters()
-        output = self.run("h2load", [*arguments, f"http://{cluster.endpoint(0)}/nezha.v1.KvService/Scan"])
+        output = self.run("h2load", arguments, timeout=timeout)
         seconds, cpu, read = (b - a for a, b in zip(before, counters()))
         received = re.search(r"\((\d+)\) data", output)
         if not received or int(received[1]) < value_bytes:
@@ -177,6 +180,27 @@ class Stage:
             "cpu_seconds_per_gb": cpu * 1e9 / value_bytes,
             "disk_read": read / value_bytes,
         }
+
+
+@contextlib.contextmanager
+def sampling(read):
+    """Calls `read` once a second in the background. Yields a growing list of (Unix time, result)."""
+    samples, stop = [], threading.Event()
+
+    def sample():
+        while not stop.wait(1):
+            try:
+                samples.append((time.time(), read()))
+            except Failed as failure:
+                say(failure)
+
+    thread = threading.Thread(target=sample, daemon=True)
+    thread.start()
+    try:
+        yield samples
+    finally:
+        stop.set()
+        thread.join()
 
 
 def figures_of(result):

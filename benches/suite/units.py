@@ -5,7 +5,7 @@ import statistics
 KIB = 1 << 10
 MIB = 1 << 20
 GIB = 1 << 30
-UNITS = {"": 1, "B": 1, "KiB": KIB, "MiB": MIB, "GiB": GIB, "GB": 10**9}
+UNITS = {"": 1, "B": 1, "KiB": KIB, "MiB": MIB, "GiB": GIB, "MB": 10**6, "GB": 10**9}
 
 
 def parse_size(text):

@@ -142,7 +142,7 @@ install_bench() {
     install_packages "for the plots of reports"
 }
 
-# The client of the full scan in `make paper`.
+# The client of the full scans in `make paper` and `make scale`.
 install_h2load() {
     need nghttp2-client has h2load
     install_packages "for the scans of the benchmark"

@@ -53,8 +53,10 @@ class Figures:
     def __init__(self, lines):
         self.facts = next((line for line in reversed(lines) if line.get("kind") == "facts"), {})
         self.plan = next((line for line in lines if line.get("kind") == "plan"), {})
-        # The results of scale.py.
+        # The results of scale/many_keys.py.
         self.by_keys = sorted((line for line in lines if line.get("kind") == "keys"), key=lambda x: x["keys"])
+        # The last result of scale/three_members.py.
+        self.timeline = next((line for line in reversed(lines) if line.get("kind") == "timeline"), None)
         self.cells = {}
         # Failed turns without a later success.
         self.failures = set()
@@ -181,7 +183,7 @@ def highest(name):
 
 
 def median_of_turns(line, op, read):
-    """Returns the median of a metric of an operation, in a result of scale.py."""
+    """Returns the median of a metric of an operation, in a result of scale/many_keys.py."""
     return median(read(turn) for turn in line["turns"][op])
 
 

@@ -394,6 +394,31 @@ def many_keys(figures):
     return figure
 
 
+def timeline(figures):
+    """Plots the rate and p99 of overwrites, and the space of each member. Events are shaded."""
+    if not (run := figures.timeline):
+        return None
+    figure, axes = plt.subplots(3, 1, figsize=(11, 7), layout="constrained", sharex=True)
+    rate, p99, space = axes
+    times, *series = zip(*run["puts"])
+    for axis, values in zip(axes, series):
+        axis.plot([at / 60 for at in times], values, color=style("nezha")["color"], linewidth=1.2)
+    times, *members = zip(*run["space"])
+    for node, (stored, colour, dashes) in enumerate(zip(members, shades(NODES), ("-", "--", ":")), 1):
+        gigabytes = [each / 1e9 for each in stored]
+        space.plot([at / 60 for at in times], gigabytes, dashes, color=colour, label=f"n{node}")
+    for name, first, last in run["events"]:
+        for axis in axes:
+            axis.axvspan(first / 60, last / 60, color="#E69F00", alpha=0.25)
+        rate.text((first + last) / 120, 1.03, name, ha="center", transform=rate.get_xaxis_transform())
+    rate.set(ylabel="puts per second", ylim=(0, 1.1 * rate.get_ylim()[1]))
+    p99.set_ylabel("99th percentile of the latency, ms")
+    logarithmic(p99)
+    space.set(ylabel="disk space, GB", ylim=(0, None), xlabel="time, minutes", xlim=(0, times[-1] / 60))
+    legend_below(figure, axes)
+    return figure
+
+
 PLOTS = {
     "etcd": ("Nezha next to etcd", next_to_etcd),
     "paper": ("The paper's three results", main_results),
@@ -406,4 +431,5 @@ PLOTS = {
     "ycsb": ("YCSB", ycsb),
     "over-time": ("Throughput over time", over_time),
     "keys": ("CPU time and memory by number of keys", many_keys),
+    "timeline": ("Three members during overwrites", timeline),
 }

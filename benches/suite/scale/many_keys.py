@@ -1,4 +1,4 @@
-"""Gets and puts on one node with growing numbers of keys (mode `scale`).
+"""Gets and puts on one node with growing numbers of keys (mode `keys`).
 
 A resumed run loads the keys again, but measures only the missing numbers of keys.
 """
@@ -11,7 +11,7 @@ from report.figures import Figures, Table, median_of_turns
 from stage import Stage, add_load_options, figures_of
 from units import KIB, MIB, integers, number, parse_size, size_name
 
-MODES = {"scale": {"help": "one node with up to 50 million keys; about an hour"}}
+MODES = {"keys": {"help": "one node with up to 50 million keys; about an hour"}}
 METHOD = """\
 The script loads the keys by puts, so that log, index and gc are in the same state as on a node in production.
 One store grows from each number of keys to the next. Before each measurement, the script waits until the node
@@ -45,7 +45,7 @@ OF_NODE = {
 }
 
 
-class Scale(Stage):
+class ManyKeys(Stage):
     """Grows and measures one node."""
 
     def step(self, cluster, before, keys):
@@ -107,10 +107,10 @@ def measure(options, results, fixed):
     missing = sorted(set(options.keys) - {line["keys"] for line in results.of_kind("keys")})
     if not missing:
         return
-    scale = Scale(options)
-    with scale.cluster("nezha", node_count=1) as cluster:
+    stage = ManyKeys(options)
+    with stage.cluster("nezha", node_count=1) as cluster:
         for before, keys in zip([0, *missing], missing):
-            results.add("keys", keys=keys, **scale.step(cluster, before, keys))
+            results.add("keys", keys=keys, **stage.step(cluster, before, keys))
 
 
 def tables_of(results):

@@ -1,4 +1,4 @@
-"""Checks that scale.py measures the missing numbers of keys, and computes its table and plot."""
+"""Checks that many_keys.py measures the missing numbers of keys, and computes its table and plot."""
 
 import contextlib
 import io
@@ -8,9 +8,9 @@ import unittest
 from unittest import mock
 
 import run
-import scale
 from clusters import Failed
 from paper_test import HAS_PLOTS
+from scale.many_keys import ManyKeys, last_gc_seconds
 
 LOG = """\
 INFO gc job ended reason=garbage inputs=2 finished=true seconds=1.25
@@ -35,17 +35,17 @@ def measured(cpu_us):
     }
 
 
-class ScaleTest(unittest.TestCase):
+class ManyKeysTest(unittest.TestCase):
     def run_in(self, folder, *more):
         """Runs the mode without a node. Returns the measured pairs of (keys before, keys), and the output."""
         out = io.StringIO()
         with (
-            mock.patch.object(scale.Scale, "cluster"),
-            mock.patch.object(scale.Scale, "step", side_effect=lambda *step: measured(step[2] / 1e3)) as step,
+            mock.patch.object(ManyKeys, "cluster"),
+            mock.patch.object(ManyKeys, "step", side_effect=lambda *step: measured(step[2] / 1e3)) as step,
             contextlib.redirect_stdout(out),
             contextlib.redirect_stderr(io.StringIO()),
         ):
-            run.measure(run.parse(["scale", "--work-dir", folder, *more]))
+            run.measure(run.parse(["keys", "--work-dir", folder, *more]))
         return [call.args[1:] for call in step.call_args_list], out.getvalue()
 
     def test_only_missing_numbers_are_measured_and_all_are_shown(self):
@@ -64,9 +64,9 @@ class ScaleTest(unittest.TestCase):
     def test_the_report_has_the_plot(self):
         with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stdout(io.StringIO()):
             self.run_in(folder, "--keys", "20000,50000")
-            run.report(run.parse(["report", f"{folder}/scale.jsonl"]))
-            self.assertIn("<svg", pathlib.Path(folder, "scale/keys.svg").read_text())
+            run.report(run.parse(["report", f"{folder}/keys.jsonl"]))
+            self.assertIn("<svg", pathlib.Path(folder, "keys/keys.svg").read_text())
 
     def test_the_last_gc_job_is_found_in_the_log(self):
-        self.assertEqual(scale.last_gc_seconds(LOG), 0.5)
-        self.assertIsNone(scale.last_gc_seconds("started\n"))
+        self.assertEqual(last_gc_seconds(LOG), 0.5)
+        self.assertIsNone(last_gc_seconds("started\n"))
