@@ -7,6 +7,7 @@
 //! 2. **Raft purges its entry.** The purge point is never above the flushed index, so a restart does not
 //!    replay the entry (I4). A member that lacks it receives a snapshot. The file stays.
 //! 3. **A job copies it into a sorted run of L1**, if its segment has much garbage, or if scans read it.
+//!    In a store that has outgrown its memory, short values are copied without a scan.
 //!    The job syncs the copy, and then relocates the key unless a client has replaced the value (I6).
 //!    Only the location changes. Locations are local, so no log entry is needed, and members stay equal.
 //! 4. **The old file is deleted** when neither the flushed index nor a reader refers to it (I5).
@@ -22,7 +23,8 @@
 //! | Step | Where |
 //! |---|---|
 //! | Decide about jobs, rates, pins, the purge point and the history | [`policy::decide`] |
-//! | Choose the inputs of a job | [`plan::plan`] |
+//! | Choose the inputs of a job | [`plan::plan`], [`plan::Background`] |
+//! | Sort the records of the inputs in limited memory | [`sort::Sorter`] |
 //! | Write and read value segments | [`SegmentWriter`], [`ValueSegments`], [`mod@format`] |
 //! | Find, copy and relocate live values; needs the index | `src/store/gc/rewrite.rs` |
 //! | Delete obsolete files; needs the index | `src/store/gc/obsolete_files.rs` |
@@ -38,5 +40,6 @@ pub mod plan;
 pub mod policy;
 pub mod rate_limiter;
 mod segment;
+pub mod sort;
 
 pub use segment::{Error, SegmentWriter, ValueSegment, ValueSegmentSummary, ValueSegments, format};

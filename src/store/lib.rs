@@ -89,10 +89,8 @@ pub struct StoreOptions {
     /// Keys that a gc job relocates in one write of the index: bounds how long apply waits for the job. A
     /// snapshot being received blocks nothing and writes eight times as many at once. Default 64; 1 and up.
     pub relocate_keys: usize,
-    /// Cost of one lookup in the index, relative to visiting one entry in a scan. Gc looks up the keys of log
-    /// segments with at most `keys / gc_lookup_cost` records, and otherwise scans the index. Default 20; 0
-    /// and up; 0: always look up.
-    pub gc_lookup_cost: u64,
+    /// Memory of a gc job, for sorting records and relocating keys. Bytes; default 256 MiB; any.
+    pub gc_memory_bytes: u64,
     /// Settings of the log.
     pub log: nezha_vlog::Options,
     /// Runs blocking work outside of the async workers.
@@ -108,7 +106,7 @@ impl Default for StoreOptions {
             inline_value_max: 128,
             value_segment_bytes: 64 << 20,
             relocate_keys: 64,
-            gc_lookup_cost: 20,
+            gc_memory_bytes: gc::MEMORY_BYTES_MAX,
             log: nezha_vlog::Options::default(),
             executor: Executor::default(),
             truncated_segment: None,

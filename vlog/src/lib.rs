@@ -62,7 +62,7 @@ pub use log::hard_state::HardState;
 pub use log::segment_content::SegmentInfo;
 pub use options::Options;
 pub use read::segment_bytes::SegmentBytes;
-pub use read::segment_keys::{GroupKeys, SegmentKeyReader};
+pub use read::segment_records::{GroupRecords, SegmentRecord, SegmentRecordReader};
 pub use recover::RecoveryReport;
 pub use recover::recovery_case::RecoveryCase;
 pub use write::write_queue::SyncCallback;

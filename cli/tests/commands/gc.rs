@@ -44,6 +44,8 @@ fn busy(copied_bytes: u64) -> GcStatusResponse {
             reason: "garbage".into(),
             inputs: 3,
             output_level: 1,
+            input_bytes: 96 << 20,
+            read_bytes: 48 << 20,
             copy_bytes: 84 << 20,
             copied_bytes,
             elapsed_ms: 3000,
@@ -212,7 +214,7 @@ fn status_as_json() {
         "space_amplification": 2.5,
         "job": {
             "reason": "garbage", "inputs": 3, "output_level": 1, "copy_bytes": 84 << 20,
-            "copied_bytes": 1 << 20,
+            "copied_bytes": 1 << 20, "input_bytes": 96 << 20, "read_bytes": 48 << 20,
             "elapsed_ms": 3000, "bytes_per_second": 8 << 20,
         },
         "pins": [{ "file": "7.log", "bytes": 4096, "reason": "log" }],

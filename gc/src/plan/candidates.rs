@@ -74,7 +74,9 @@ impl<'k, 'a> Candidates<'k, 'a> {
     /// The best job for segments with more garbage than the limit, if it frees enough.
     pub(super) fn garbage(&self) -> Option<JobBuilder<'a>> {
         let garbage_min = u64::from(self.limits.garbage_per_mille.max(50));
-        let freed_min = from_per_mille(self.allowed_bytes, u64::from(self.limits.garbage_batch_per_mille));
+        // The allowed garbage grows with the store, but jobs do not.
+        let freed_min = from_per_mille(self.allowed_bytes, u64::from(self.limits.garbage_batch_per_mille))
+            .min(self.limits.job_bytes_max / 8);
         // Log segments only in full batches: a run for each of them would fill L1 with small runs.
         let log_batch = self
             .copy_bytes_max
@@ -372,7 +374,7 @@ impl<'k, 'a> Candidates<'k, 'a> {
         Some(job)
     }
 
-    fn job(&self, output_level: u8) -> JobBuilder<'a> {
+    pub(super) fn job(&self, output_level: u8) -> JobBuilder<'a> {
         JobBuilder::new(output_level, self.part_bytes())
     }
 
@@ -389,7 +391,7 @@ impl<'k, 'a> Candidates<'k, 'a> {
 
     /// Whether `live_bytes` more can be added to `job`. The first segment always fits, so that gc makes
     /// progress.
-    fn fits(&self, job: &JobBuilder<'_>, live_bytes: u64) -> bool {
+    pub(super) fn fits(&self, job: &JobBuilder<'_>, live_bytes: u64) -> bool {
         job.len() == 0 || job.copy_bytes.saturating_add(live_bytes) <= self.copy_bytes_max
     }
 }

@@ -11,7 +11,7 @@ pub struct Debt {
     pub l0_bytes: u64,
     /// Limit of `l0_bytes`; see [`Limits::l0_debt_per_mille`].
     pub l0_bytes_max: u64,
-    /// Largest number of value segments that cover one key. A segment of L1 counts only if scans read it.
+    /// Largest number of value segments that cover one key. A segment of L1 counts only if gc may merge it.
     pub overlap: u64,
     /// Limit of `overlap`.
     pub overlap_max: u64,
@@ -34,6 +34,14 @@ impl Debt {
                 .max(limits.l0_debt_bytes_min),
             overlap: levels.overlap(),
             overlap_max: u64::from(limits.overlap_max.max(1)),
+        }
+    }
+
+    /// Returns the larger overlap of both debts, and the debt of L0 that is larger in relation to its limit.
+    pub fn worst(self, other: Debt) -> Debt {
+        Debt {
+            overlap: self.overlap.max(other.overlap),
+            ..std::cmp::max_by_key(other, self, Debt::l0_per_mille)
         }
     }
 

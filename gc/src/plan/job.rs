@@ -20,6 +20,8 @@ pub enum GcReason {
     L0Debt,
     /// More value segments than [`super::Limits::overlap_max`] cover one key.
     Overlap,
+    /// The store has outgrown its memory: see [`super::Background`].
+    Background,
     /// A manual run sorts the whole store: see [`super::plan_full`].
     Full,
     /// The input is corrupt. The store plans these jobs itself.
@@ -34,6 +36,7 @@ impl fmt::Display for GcReason {
             GcReason::Garbage => "garbage",
             GcReason::L0Debt => "L0 debt",
             GcReason::Overlap => "overlap",
+            GcReason::Background => "background",
             GcReason::Full => "full",
             GcReason::Repair => "repair",
         })

@@ -128,8 +128,16 @@ impl<'a> Levels<'a> {
 
     /// Largest number of value segments that cover one key.
     pub(super) fn overlap(&self) -> u64 {
-        let mut max = 0;
-        self.for_each_first_key(|l1, l2_covers| max = max.max(l1.len() as u64 + u64::from(l2_covers)));
+        let scanned = self.l1.iter().filter(|segment| segment.is_scanned);
+        let l2 = self.l2.iter().map(|group| &group.keys);
+        let ranges = scanned.map(|segment| segment.keys).chain(l2);
+        let mut ends = Vec::from_iter(ranges.flat_map(|keys| [(&keys.first, false), (&keys.last, true)]));
+        ends.sort_unstable();
+        let (mut covering, mut max) = (0, 0);
+        for (_, is_last) in ends {
+            covering = if is_last { covering - 1 } else { covering + 1 };
+            max = max.max(covering);
+        }
         max
     }
 

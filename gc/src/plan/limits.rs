@@ -13,7 +13,8 @@ pub struct Limits {
     /// Gc collects a segment with at least this much garbage per 1000 bytes. Default 700, range 50 to 1000.
     pub garbage_per_mille: u32,
     /// Such a job must free at least this much per 1000 bytes of the garbage that the space limit allows:
-    /// even a small job costs syncs and a flush of the index. Default 30.
+    /// even a small job costs syncs and a flush of the index. An eighth of `job_bytes_max` always suffices.
+    /// Default 30.
     pub garbage_batch_per_mille: u32,
     /// Gc sorts log segments with short records when the eligible ones exceed this many bytes per 1000 live
     /// bytes. See also `unsorted_record_bytes_min` and `scanned_per_mille`. Default 500.
@@ -25,7 +26,7 @@ pub struct Limits {
     /// debt nor as live bytes. Default 32 KiB.
     pub unsorted_record_bytes_min: u64,
     /// Gc sorts or merges a segment only after scans have read this many bytes from it per 1000 live bytes.
-    /// Until then, a log segment counts like a segment with long records. Default 500.
+    /// Until then, a log segment counts like a segment with long records. Default 500; 0 for background jobs.
     pub scanned_per_mille: u32,
     /// Gc does not sort a log segment in which the history exceeds this share of the live bytes: it expires
     /// without a copy. Default 500.

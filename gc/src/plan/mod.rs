@@ -18,6 +18,7 @@
 //!    of L1 and L2 are rewritten in their level or merged into L2, whichever frees more per copied byte.
 //! 5. `SpaceBound` again, if the store is not close to its limit yet, but [needs gc](Pressure::needs_gc).
 //!
+//! If there is no such job, [`Background`] sorts a store that has outgrown its memory.
 //! A manual run tries [`plan_full`] first, which merges L0, L1 and L2 in one job.
 //!
 //! Most limits are relative to the live bytes, so that write amplification does not grow with the store:
@@ -27,6 +28,7 @@
 //! otherwise its outputs could overlap a segment that stays. An ineligible segment of L2 blocks only the jobs
 //! that need it. The index decides which record is live, so jobs may collect their inputs in any order.
 
+mod background;
 mod candidates;
 mod debt;
 mod full_job;
@@ -41,6 +43,7 @@ mod tests;
 
 use nezha_vlog::SegmentId;
 
+pub use background::Background;
 pub use debt::{Debt, debt};
 pub use full_job::plan_full;
 pub use job::{GcJob, GcReason};

@@ -38,7 +38,7 @@ pub struct SegmentStat {
     /// Bytes of header, block index and trailer. A rewrite writes them again, so they are not garbage. 0 for
     /// a log segment.
     pub overhead_bytes: u64,
-    /// Length of a log segment per value record, in bytes. 0 for a value segment.
+    /// Length of the file per value record, in bytes.
     pub mean_record_bytes: u64,
     /// Bytes that scans have read from the segment since the store was opened.
     pub scanned_bytes: u64,

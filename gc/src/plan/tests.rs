@@ -1,6 +1,7 @@
 //! Goal: each rule of the planner decides as documented.
 //! Method: a small store for each rule and the exact expected job, which `check_job` verifies as well.
 
+mod background;
 mod contract;
 mod scenarios;
 mod sim;

@@ -13,6 +13,7 @@
 //! | 3 | The history | The leader lowers its limit | `history.rs` |
 //! | 4 | Writers | They wait, and fail with `NO_SPACE` | the admission of the server |
 
+mod background;
 mod catch_up;
 mod history;
 mod jobs;
@@ -50,7 +51,7 @@ pub struct Decisions {
     pub job: Option<GcJob>,
     /// The worker must repeat its request later, although it has received no job.
     pub is_job_postponed: bool,
-    /// The active log segment must be sealed, because a small disk needs its garbage.
+    /// The active log segment must be sealed, because a small disk needs its garbage, or to sort it.
     pub seals_log: bool,
     /// A full job must stop, because it frees no space before its end, and the disk is short.
     pub stops_full_job: bool,
@@ -85,6 +86,7 @@ pub struct Decisions {
 #[derive(Debug, Clone, Default)]
 struct Carried {
     rates: pace::Rates,
+    sort_rate: background::SortRate,
     writer_share: pace::WriterShare,
     applied: pins::RecentlyApplied,
     catch_ups: catch_up::CatchUps,
@@ -137,7 +139,7 @@ pub fn decide(settings: &Settings, mut state: State, previous: &Decisions) -> De
     // The outputs of a job replace its inputs.
     let running = state.worker.running;
     let output_bytes = running
-        .filter(|job| job.copied_bytes > 0)
+        .filter(|job| job.read_bytes + job.copied_bytes > 0)
         .map_or(0, |job| job.copy_bytes);
     state.usage.file_bytes = state.usage.file_bytes.saturating_sub(output_bytes);
     let pressure = pressure(&state.segments, state.usage, &limits);
@@ -167,12 +169,21 @@ pub fn decide(settings: &Settings, mut state: State, previous: &Decisions) -> De
         state.active_garbage_bytes >= SEALED_GARBAGE_MIN.max(pressure.allowed_bytes() / 2);
     let waiting_bytes = if waits_for_reader { pins.eligible_bytes } else { 0 };
 
+    let sort_rate = carried.sort_rate.update(&state);
+    let sorting = if is_enabled && job.is_none() {
+        background::decide(settings, &state, &limits, &pressure, &carried.rates, sort_rate)
+    } else {
+        background::Sorting::default()
+    };
+    let seals_for_space = is_enabled && (seals_for_snapshot || pressure.needs_gc() && has_active_garbage);
+    let usual_pause_ratio = carried.rates.pause_ratio(&pressure, state.now);
+
     Decisions {
-        job,
+        job: job.or(sorting.job),
         is_job_postponed,
         stops_full_job: limits.available_bytes <= expected_bytes,
-        seals_log: is_enabled && (seals_for_snapshot || pressure.needs_gc() && has_active_garbage),
-        pause_ratio: carried.rates.pause_ratio(&pressure, state.now),
+        seals_log: seals_for_space || sorting.seals_log,
+        pause_ratio: sorting.pause_ratio.unwrap_or(usual_pause_ratio),
         purge_point: pins.purge_point,
         is_gc_exhausted: lacks_snapshot_space && !can_free_more,
         revoked_readers: pins.revoked_readers,

@@ -103,6 +103,11 @@ impl Rates {
         self.write_rate
     }
 
+    /// Whether clients have stopped writing.
+    pub(super) fn is_idle(&self, now: Instant) -> bool {
+        self.written_at.is_none_or(|at| now - at >= WRITE_PERIOD)
+    }
+
     /// Returns the bytes that gc frees per second of work. Before the first job for garbage has finished, the
     /// estimate is half of the rate at which the `running` job copies.
     pub(super) fn gc_rate(&self, running: Option<JobReport>) -> Option<f64> {
@@ -116,7 +121,7 @@ impl Rates {
     /// Returns the seconds for which a job pauses per second of work. Unlike a limit in bytes, this suits
     /// every disk.
     pub(super) fn pause_ratio(&self, pressure: &Pressure, now: Instant) -> f64 {
-        if self.written_at.is_none_or(|at| now - at >= WRITE_PERIOD) {
+        if self.is_idle(now) {
             return 0.0;
         }
         let urgency = (pressure.share() - START_SHARE) / (URGENT_SHARE - START_SHARE);

@@ -15,6 +15,8 @@ pub struct Settings {
     pub is_automatic: bool,
     /// Most garbage that the log keeps for a member without progress, and the longest log for a backup.
     pub lagging_log_bytes_max: u64,
+    /// Memory of the member; 0: unknown. Gc sorts a larger store in the background.
+    pub memory_bytes: u64,
     /// Limit of the history on large disks.
     pub history: HistoryLimit,
     /// Limits that start a job and bound its size.
@@ -166,6 +168,8 @@ pub struct Worker {
     pub is_paused: bool,
     /// The last job has failed.
     pub has_failed: bool,
+    /// A requested run, a `Defragment` or a repair needs the worker.
+    pub is_awaited: bool,
     /// The worker is ready for a job of this kind.
     pub request: Option<JobRequest>,
     /// The running job.
@@ -183,6 +187,8 @@ pub struct JobReport {
     pub copy_bytes: u64,
     /// Garbage of the inputs at its start.
     pub freed_bytes: u64,
+    /// Bytes of the inputs that it has read.
+    pub read_bytes: u64,
     /// Bytes that it has copied.
     pub copied_bytes: u64,
     /// Its duration, without the pauses of the rate limit.

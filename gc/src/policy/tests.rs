@@ -73,6 +73,81 @@ fn decide_at<const N: usize>(state: &State, minutes: [u64; N]) -> [Decisions; N]
     })
 }
 
+/// Returns the settings and the state of a member that has outgrown its memory, and requests a job.
+fn outgrown() -> (Settings, State) {
+    let mut state = member(LARGE);
+    state.worker.request = Some(JobRequest::Automatic);
+    let memory_bytes = 60 * MIB;
+    (
+        Settings {
+            memory_bytes,
+            ..settings()
+        },
+        state,
+    )
+}
+
+#[test]
+fn only_short_values_beyond_the_memory_are_sorted_in_the_background() {
+    let sorts = |change: fn(&mut Settings, &mut State)| {
+        let (mut settings, mut state) = outgrown();
+        // These bytes are in the active log segment.
+        state.usage.live_bytes += 2 * MIB;
+        change(&mut settings, &mut state);
+        let decisions = decide(&settings, state, &Decisions::default());
+        assert_eq!(decisions.seals_log, decisions.job.is_some());
+        decisions.seals_log
+    };
+    assert!(sorts(|_, _| ()));
+    assert!(!sorts(|settings, _| settings.memory_bytes = 70 * MIB));
+    assert!(!sorts(|settings, _| settings.memory_bytes = 0));
+    assert!(!sorts(|settings, _| settings.is_automatic = false));
+    assert!(!sorts(|_, state| state.worker.is_awaited = true));
+    assert!(!sorts(|_, state| {
+        for stat in &mut state.segments {
+            stat.mean_record_bytes = 16 << 10;
+        }
+    }));
+    assert!(!sorts(|_, state| state.readers.push(Reader {
+        id: 1,
+        age: LONG_PIN,
+        receiver: None
+    })));
+}
+
+#[test]
+fn background_jobs_yield_to_heavy_writes() {
+    let job = JobReport {
+        reason: GcReason::Background,
+        copy_bytes: 0,
+        freed_bytes: 0,
+        read_bytes: 160 * MIB,
+        copied_bytes: 0,
+        busy: Duration::from_secs(1),
+    };
+    let (settings, mut state) = outgrown();
+    let mut decisions = decide(&settings, state.clone(), &Decisions::default());
+    for (case, seconds, mib_per_second, running, is_awaited, expected) in [
+        ("the rate is unknown", 9, 40, None, false, (true, 3.0)),
+        ("heavy", 9, 40, Some(job), false, (false, 32.0)),
+        ("a run waits", 9, 40, Some(job), true, (false, 3.0)),
+        ("light", 99, 3, Some(job), false, (false, 1.0)),
+        ("no further job", 9, 40, None, false, (false, 3.0)),
+        ("the load has ended", 1, 0, None, false, (true, 0.0)),
+        ("the rate has expired", 600, 40, None, false, (true, 3.0)),
+    ] {
+        state.now += Duration::from_secs(seconds);
+        state.written_bytes += seconds * mib_per_second * MIB;
+        (state.worker.running, state.worker.is_awaited) = (running, is_awaited);
+        decisions = decide(&settings, state.clone(), &decisions);
+        assert_eq!(
+            (decisions.job.is_some(), decisions.pause_ratio.round()),
+            expected,
+            "{case}"
+        );
+    }
+}
+
 #[test]
 fn the_log_stays_for_its_holders_until_a_limit_or_the_disk_ends_it() {
     use LogHolder::{Backup, Leader, Member, Snapshot};

@@ -7,13 +7,14 @@ use bytes::{Bytes, BytesMut};
 use nezha_vlog::format::RECORD_HEADER_LEN;
 use nezha_vlog::fs::{CachedFile, File, FileCache, Fs};
 use nezha_vlog::{
-    DecodeError, Record, SegmentBytes, SegmentId, ValueRef, decode_record, record_len, verify_record,
+    DecodeError, Record, SegmentBytes, SegmentId, SegmentRecord, ValueRef, decode_record, record_len,
+    verify_record,
 };
 
 use super::error::Error;
 use super::format::{self, BlockIndex, HEADER_BYTES, Header, HeaderError, TRAILER_BYTES, Trailer};
 
-/// Bytes per read of [`ValueSegment::walk`]; a longer record is read at once.
+/// Bytes per read of a pass over all records; a longer record is read at once.
 const BUFFER_BYTES: u64 = 1 << 20;
 
 /// Id, level and size of a value segment.
@@ -268,6 +269,34 @@ impl ValueSegment {
         self.file().map(SegmentBytes::new)
     }
 
+    /// Returns the records in the order of the file.
+    ///
+    /// Errors: `Corruption`; `Io`. The caller must stop at the first one. Blocking and memory: as
+    /// [`ValueSegment::walk`].
+    pub fn records(&self) -> impl Iterator<Item = Result<SegmentRecord, Error>> {
+        self.read_in_order().map(|read| {
+            let (at, record, bytes) = read?;
+            Ok(SegmentRecord {
+                key: Bytes::copy_from_slice(&record.key),
+                at,
+                bytes: (at.value_len <= SegmentRecord::VALUE_BYTES_MAX)
+                    .then(|| Bytes::copy_from_slice(&bytes)),
+            })
+        })
+    }
+
+    /// Returns the pointer, the verified content and the bytes of each record.
+    fn read_in_order(&self) -> impl Iterator<Item = Result<(ValueRef, Record, Bytes), Error>> {
+        let mut reader = RecordReader {
+            segment: self,
+            offset: HEADER_BYTES as u64,
+            buffer: Bytes::new(),
+        };
+        std::iter::from_fn(move || {
+            (reader.offset < self.trailer.block_index_offset).then(|| reader.next_record())
+        })
+    }
+
     /// Reads and verifies the whole segment, and calls `visit` with each record, in order.
     ///
     /// Errors: `Corruption` at the first corrupt record or block index entry; `Io`.
@@ -278,16 +307,10 @@ impl ValueSegment {
         let mut crc = crc32fast::Hasher::new();
         let mut last_key: Option<Bytes> = None;
         let mut records = 0;
-        let mut reader = RecordReader {
-            segment: self,
-            offset: HEADER_BYTES as u64,
-            buffer: Bytes::new(),
-        };
-        while reader.offset < self.trailer.block_index_offset {
-            let offset = reader.offset;
-            let bytes = reader.next_record()?;
+        for read in self.read_in_order() {
+            let (at, record, bytes) = read?;
+            let offset = at.offset;
             crc.update(bytes.get(..4).unwrap_or_default());
-            let record = self.decode(bytes, offset)?;
             if self.trailer.header.is_sorted() && last_key.as_ref().is_some_and(|last| *last >= record.key) {
                 return Err(self.corruption(offset, DecodeError::KeyMismatch));
             }
@@ -306,16 +329,7 @@ impl ValueSegment {
             }
             last_key = Some(Bytes::copy_from_slice(&record.key));
             records += 1;
-            let value_len =
-                u32::try_from(record.value.len()).expect("a record states its value length in 32 bits");
-            visit(
-                ValueRef {
-                    segment: self.trailer.header.id,
-                    offset,
-                    value_len,
-                },
-                record,
-            );
+            visit(at, record);
         }
         let end = self.trailer.block_index_offset;
         expect_equal(
@@ -400,14 +414,22 @@ struct RecordReader<'a> {
 }
 
 impl RecordReader<'_> {
-    fn next_record(&mut self) -> Result<Bytes, Error> {
+    fn next_record(&mut self) -> Result<(ValueRef, Record, Bytes), Error> {
         self.fill(RECORD_HEADER_LEN)?;
         let len = format::record_len_at(&self.buffer).expect("the buffer has a record header");
         self.fill(len)?;
-        self.offset += len;
-        Ok(self
+        let bytes = self
             .buffer
-            .split_to(usize::try_from(len).expect("the buffer has the record")))
+            .split_to(usize::try_from(len).expect("the buffer has the record"));
+        let record = self.segment.decode(bytes.clone(), self.offset)?;
+        let at = ValueRef {
+            segment: self.segment.trailer.header.id,
+            offset: self.offset,
+            value_len: u32::try_from(record.value.len())
+                .expect("a record states its value length in 32 bits"),
+        };
+        self.offset += len;
+        Ok((at, record, bytes))
     }
 
     /// Fills the buffer with at least `len` bytes.

@@ -172,6 +172,7 @@ pub(super) async fn open_store(
         log,
         inline_value_max: parts.inline_value_max,
         value_segment_bytes: value_segment_bytes(config),
+        gc_memory_bytes: config.gc_memory_bytes,
         executor: parts.platform.executor.clone(),
         ..StoreOptions::default()
     };
@@ -258,6 +259,7 @@ pub(super) fn gc_settings(config: &Config) -> policy::Settings {
         history: config.history.limit(),
         is_automatic: config.gc == GcMode::Auto,
         lagging_log_bytes_max: config.lagging_log_bytes_max,
+        memory_bytes: config.memory_bytes,
         limits: Limits {
             space_amplification_max_per_mille: config.space_amplification_max_per_mille,
             space_floor_bytes: config.space_floor_bytes,

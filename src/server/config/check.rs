@@ -150,7 +150,9 @@ impl Config {
         // Four values: one that arrives, one in the queue of the log, and two more so that these two never
         // wait for each other.
         self.values_bytes_max = (4 * (self.value_bytes_max + MIB / 2)).max(64 * MIB);
-        let default = (memory_bytes() / 8 / self.machine_nodes).max(64 * MIB);
+        self.memory_bytes = memory_bytes() / self.machine_nodes;
+        self.gc_memory_bytes = (self.memory_bytes / 8).clamp(16 * MIB, nezha_store::gc::MEMORY_BYTES_MAX);
+        let default = (self.memory_bytes / 8).max(64 * MIB);
         check_bytes(
             "client-memory-bytes",
             &mut self.client_memory_bytes,
@@ -166,7 +168,7 @@ impl Config {
             range,
         )?;
         if self.index_cache_bytes == 0 {
-            self.index_cache_bytes = (memory_bytes() / 4 / self.machine_nodes).max(32 * MIB);
+            self.index_cache_bytes = (self.memory_bytes / 4).max(32 * MIB);
         }
         check_range("index-cache-bytes", self.index_cache_bytes, MIB..=1 << 50)
     }

@@ -145,6 +145,12 @@ pub struct Config {
     #[arg(long, hide = true, value_name = "N", default_value = "1")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=1000))]
     pub(super) machine_nodes: u64,
+    /// Share of this node in the memory of the machine or cgroup, in bytes; 0 if it is unknown.
+    #[arg(skip)]
+    pub memory_bytes: u64,
+    /// Memory of a gc job, in bytes.
+    #[arg(skip)]
+    pub gc_memory_bytes: u64,
     /// When gc runs
     #[arg(long, value_name = "MODE", default_value = "auto")]
     pub gc: GcMode,

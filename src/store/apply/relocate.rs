@@ -24,6 +24,24 @@ pub struct Relocation {
 }
 
 impl Store {
+    /// Returns the live bytes of each of `segments`, without the history. Omits segments with 0 bytes.
+    pub(crate) fn current_value_bytes(
+        &self,
+        super_version: &SuperVersion,
+        segments: &BTreeSet<SegmentId>,
+    ) -> BTreeMap<SegmentId, u64> {
+        // Both numbers must be from the same commit.
+        let commits = self.commits();
+        let mut current = super_version.index().live_bytes();
+        let history = super_version.history_value_bytes();
+        drop(commits);
+        current.retain(|id, bytes| {
+            *bytes = bytes.saturating_sub(history.get(id).copied().unwrap_or(0));
+            *bytes > 0 && segments.contains(id)
+        });
+        current
+    }
+
     /// Returns the oldest bucket of the history after the bucket `after` that has values in `segments`.
     pub fn next_bucket_in(
         &self,

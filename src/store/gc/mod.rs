@@ -3,7 +3,7 @@
 //! A job copies the live records of some segments into value segments, and relocates their keys in the index.
 //! A scrub finds corrupt segments, and a repair is a job that replaces one.
 
-mod key_batch;
+mod inputs;
 mod live_entries;
 pub(crate) mod obsolete_files;
 mod repair;
@@ -16,3 +16,6 @@ pub(crate) mod tests;
 pub use repair::{FetchRecords, Fetched, plan_repair, update_marks};
 pub use rewrite::{GcStep, RewriteStats, repair, rewrite};
 pub use scrub::scrub;
+
+/// Default and largest [`StoreOptions::gc_memory_bytes`](crate::StoreOptions::gc_memory_bytes).
+pub const MEMORY_BYTES_MAX: u64 = 256 << 20;

@@ -91,6 +91,8 @@ pub(super) struct RepairReader<'a> {
     batch: Vec<(ValueRow, Option<u64>)>,
     batch_bytes: u64,
     pub(super) missing: MissingValues,
+    /// Length of the missing records.
+    pub(super) missing_bytes: u64,
 }
 
 impl<'a> RepairReader<'a> {
@@ -100,7 +102,14 @@ impl<'a> RepairReader<'a> {
             batch: Vec::new(),
             batch_bytes: 0,
             missing: MissingValues::default(),
+            missing_bytes: 0,
         }
+    }
+
+    /// Forgets the missing records before a search that finds them again.
+    pub(super) fn forget_missing(&mut self) {
+        self.missing = MissingValues::default();
+        self.missing_bytes = 0;
     }
 
     /// Adds a live record to the batch.
@@ -139,6 +148,7 @@ impl<'a> RepairReader<'a> {
                 // The entry cache has the last intact copy.
                 row.record = Some(encode_record(row.entry.log_index, &row.key, &cached));
             } else {
+                self.missing_bytes += row.entry.record_len(&row.key);
                 self.missing
                     .add(&row.key, *replaced_at, fetched == Fetched::Unavailable);
             }

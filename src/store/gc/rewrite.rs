@@ -14,9 +14,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use nezha_gc::SegmentWriter;
 use nezha_gc::plan::{GcJob, LEVEL_HISTORY};
+use nezha_gc::sort::memory_in_vec;
 use nezha_vlog::SegmentId;
 
-use super::live_entries::{SearchEvent, find_in_bucket, find_live};
+use super::inputs::read_inputs;
+use super::live_entries::{SearchEvent, Visitor, find_in_bucket, scan_index};
 use super::repair::{FetchRecords, RepairReader};
 use crate::index::ValueLocation;
 use crate::{Relocation, Store, StoreError, SuperVersion, ValueReader, ValueRow};
@@ -31,6 +33,8 @@ pub struct RewriteStats {
     /// Copied records that were garbage at once, because a client overwrote the key or compacted the history
     /// during the job.
     pub overtaken: u64,
+    /// The job has scanned the index, because it could not read an input to its end.
+    pub has_scanned_index: bool,
     /// The job was not stopped early, and its inputs are obsolete now.
     pub finished: bool,
 }
@@ -38,7 +42,7 @@ pub struct RewriteStats {
 /// Next step of a gc job; lengths in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GcStep {
-    /// Continue the search for live records, which has read this many bytes since the last step.
+    /// Continue the search for live records. It has read this many bytes of the inputs since the last step.
     Search(u64),
     /// Copy a live record of this length.
     Copy(u64),
@@ -53,9 +57,9 @@ pub enum GcStep {
 /// loses nothing: relocated keys stay relocated, and the inputs are kept.
 ///
 /// Errors: `Corruption` with file and offset, because corrupt records are never copied; errors of log, values
-/// and index. Blocking: finds the live records (see `store/gc/live_entries.rs`), and reads and writes each of
-/// them once.
-/// Memory: up to 64 MiB of keys of the inputs, the keys of one output segment, and a [`ValueReader`].
+/// and index. Blocking: reads the inputs (see `store/gc/inputs.rs`), and writes their live records.
+/// Memory: [`gc_memory_bytes`](crate::StoreOptions::gc_memory_bytes), one group of the log, and a
+/// [`ValueReader`].
 pub fn rewrite(
     store: &Store,
     job: &GcJob,
@@ -90,6 +94,8 @@ fn run(
     }
     let inputs: BTreeSet<SegmentId> = job.inputs.iter().copied().collect();
     store.set_gc_output(job.copy_bytes);
+    let relocation_bytes_max = store.options().gc_memory_bytes / 4;
+    let sorter_bytes = store.options().gc_memory_bytes - relocation_bytes_max;
     let mut rewriter = Rewriter {
         store,
         super_version: &super_version,
@@ -99,16 +105,29 @@ fn run(
         output_bytes_left: job.copy_bytes,
         replaced_at: VecDeque::new(),
         relocations: Vec::new(),
+        relocation_bytes: 0,
+        relocation_bytes_max,
         stats: RewriteStats::default(),
         store_replaced: false,
     };
-    let (key_ranges, lookup_cost) = (job.key_ranges.as_deref(), store.options().gc_lookup_cost);
+    let current = store.current_value_bytes(&super_version, &inputs);
     let mut flow = rewriter.copy_found(repair.as_mut(), on_step, |visit| {
-        find_live(&super_version, &inputs, key_ranges, lookup_cost, visit)
+        read_inputs(store, &super_version, job, &current, sorter_bytes, visit)
     })?;
+    // Current values are left only after a read error, or if a repair could not fetch them.
+    let left_bytes: u64 = store.current_value_bytes(&super_version, &inputs).values().sum();
+    if flow.is_continue() && left_bytes > repair.as_ref().map_or(0, |repair| repair.missing_bytes) {
+        if let Some(repair) = &mut repair {
+            repair.forget_missing();
+        }
+        rewriter.stats.has_scanned_index = true;
+        flow = rewriter.copy_found(repair.as_mut(), on_step, |visit| {
+            scan_index(&super_version, &inputs, job.key_ranges.as_deref(), visit)
+        })?;
+    }
     // The history comes last, because it receives the index entries that clients have replaced in the
     // meantime.
-    (rewriter.level, rewriter.split_keys) = (LEVEL_HISTORY, &[]);
+    rewriter.level = LEVEL_HISTORY;
     let mut last_bucket = 0;
     while flow.is_continue()
         && let Some(bucket) = store.next_bucket_in(&super_version, &inputs, last_bucket)
@@ -136,7 +155,7 @@ struct Rewriter<'a> {
     store: &'a Store,
     super_version: &'a Arc<SuperVersion>,
     level: u8,
-    /// Keys at which a new output segment starts, ascending, without those already passed.
+    /// Keys at which a new output segment starts, ascending.
     split_keys: &'a [Bytes],
     output: Option<(SegmentId, SegmentWriter)>,
     /// Upper bound of the bytes that the job still has to write.
@@ -144,6 +163,10 @@ struct Rewriter<'a> {
     /// For each record that is being read, as in [`Relocation`].
     replaced_at: VecDeque<Option<u64>>,
     relocations: Vec<Relocation>,
+    /// Memory of `relocations`.
+    relocation_bytes: u64,
+    /// An output ends early at this limit, which short values or long keys can reach.
+    relocation_bytes_max: u64,
     stats: RewriteStats,
     /// An installed snapshot has replaced the store.
     store_replaced: bool,
@@ -161,7 +184,7 @@ impl Rewriter<'_> {
         &mut self,
         mut repair: Option<&mut RepairReader<'_>>,
         on_step: &mut dyn FnMut(GcStep) -> ControlFlow<()>,
-        search: impl FnOnce(&mut dyn FnMut(SearchEvent) -> ControlFlow<()>) -> Result<(), StoreError>,
+        search: impl FnOnce(&mut Visitor<'_>) -> Result<(), StoreError>,
     ) -> Result<ControlFlow<()>, StoreError> {
         let mut records = ValueReader::local(Arc::clone(self.super_version));
         let mut flow = Ok(ControlFlow::Continue(()));
@@ -171,6 +194,7 @@ impl Rewriter<'_> {
                 SearchEvent::Live {
                     key,
                     entry,
+                    bytes,
                     replaced_at,
                 } => {
                     if let Some(repair) = &mut repair {
@@ -180,7 +204,7 @@ impl Rewriter<'_> {
                         }
                         self.copy_repaired(repair, on_step)
                     } else {
-                        records.push(key, entry);
+                        records.push_with_record(key, entry, bytes);
                         self.replaced_at.push_back(replaced_at);
                         self.copy_ready(&mut records, on_step)
                     }
@@ -246,9 +270,7 @@ impl Rewriter<'_> {
         let (ValueLocation::At(from), Some(record)) = (entry.location, record) else {
             return Ok(ControlFlow::Continue(()));
         };
-        let passed = self.split_keys.iter().take_while(|split| **split <= key).count();
-        if passed > 0 {
-            self.split_keys = &self.split_keys[passed..];
+        if self.needs_new_output(&key) {
             self.finish_output()?;
         }
         let to = {
@@ -256,6 +278,7 @@ impl Rewriter<'_> {
             writer.append(&record)
         };
         let to = to.map_err(|e| StoreError::values(self.super_version.values().dir(), e))?;
+        self.relocation_bytes += memory_in_vec::<Relocation>(key.len()) as u64;
         self.relocations.push(Relocation {
             key,
             replaced_at,
@@ -264,15 +287,22 @@ impl Rewriter<'_> {
         });
         self.stats.records += 1;
         self.stats.bytes += record.len() as u64;
-        let segment_bytes = self.store.options().value_segment_bytes;
-        if self
-            .output
-            .as_ref()
-            .is_some_and(|(_, writer)| writer.len() >= segment_bytes)
+        let output_bytes = self.output.as_ref().map_or(0, |(_, writer)| writer.len());
+        if output_bytes >= self.store.options().value_segment_bytes
+            || self.relocation_bytes >= self.relocation_bytes_max
         {
             self.finish_output()?;
         }
         Ok(ControlFlow::Continue(()))
+    }
+
+    /// Whether `key` starts another run, or passes a split key.
+    fn needs_new_output(&self, key: &Bytes) -> bool {
+        let Some(Relocation { key: last, .. }) = self.relocations.last() else {
+            return false;
+        };
+        let part = |key: &Bytes| self.split_keys.partition_point(|split| split <= key);
+        self.level != LEVEL_HISTORY && (key <= last || part(key) != part(last))
     }
 
     fn writer(&mut self) -> Result<&mut (SegmentId, SegmentWriter), StoreError> {
@@ -300,6 +330,7 @@ impl Rewriter<'_> {
         self.output_bytes_left = self.output_bytes_left.saturating_sub(written);
         self.store.set_gc_output(self.output_bytes_left);
         let relocations = std::mem::take(&mut self.relocations);
+        self.relocation_bytes = 0;
         match self.store.relocate(self.super_version.number(), &relocations)? {
             Some(overtaken) => self.stats.overtaken += overtaken,
             None => self.store_replaced = true,

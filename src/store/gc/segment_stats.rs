@@ -124,7 +124,7 @@ impl Store {
                 bytes: summary.file_bytes,
                 live_bytes: live_of(&summary.id),
                 overhead_bytes: summary.file_bytes - summary.record_bytes,
-                mean_record_bytes: 0,
+                mean_record_bytes: summary.file_bytes / summary.records.max(1),
                 scanned_bytes: scanned.get(&summary.id).copied().unwrap_or(0),
                 history_value_bytes: history_of(&summary.id),
                 keys: (summary.level != LEVEL_HISTORY).then_some(keys),

@@ -4,6 +4,7 @@
 //! after each record, and race with writes. Crashes at each step of a job are in `tests/steps/`.
 
 mod many_segments;
+mod sorting;
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -163,40 +164,6 @@ fn gc_changes_no_read_and_frees_space() {
     node.history = history;
     node.apply();
     assert_eq!(verified_rows(&node), node.expected());
-}
-
-/// Runs the same job over random log segments with lookups and with a scan of the index. A segment can have
-/// several records of a key, and records of deleted and overwritten keys.
-#[test]
-fn lookups_find_the_same_records_as_a_scan() {
-    for seed in seeds(30) {
-        let run = |gc_lookup_cost| {
-            let options = StoreOptions {
-                gc_lookup_cost,
-                ..options()
-            };
-            let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
-            let node = fill(Fixture::open_with(Arc::new(fs), engine, options).unwrap(), seed);
-            let mut rng = StdRng::seed_from_u64(seed);
-            let inputs = inputs(&node).into_iter().filter(|_| rng.random_range(0..3) > 0);
-            let (job, number) = (job(inputs.collect(), 1), node.store.super_version().number);
-            let (mut searched, mut copied) = (0, 0);
-            let mut on_step = |step| {
-                match step {
-                    GcStep::Search(bytes) => searched += bytes,
-                    GcStep::Copy(bytes) => copied += bytes,
-                }
-                ControlFlow::Continue(())
-            };
-            let done = rewrite(&node.store, &job, number, &mut on_step).unwrap();
-            assert_eq!((done.finished, done.bytes), (true, copied));
-            let live = node.store.index().live_bytes();
-            ((done, live, verified_rows(&node)), searched)
-        };
-        let ((by_lookup, searched), (by_scan, _)) = (run(0), run(u64::MAX));
-        assert_eq!(by_lookup, by_scan, "seed {seed}");
-        assert!(searched > 0 || by_lookup.0.records == 0, "the job read no keys");
-    }
 }
 
 #[test]

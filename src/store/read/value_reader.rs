@@ -127,6 +127,11 @@ impl ValueReader {
     ///
     /// Blocking: reads records that are in memory.
     pub fn push(&mut self, key: Bytes, entry: IndexEntry) {
+        self.push_with_record(key, entry, None);
+    }
+
+    /// Like [`ValueReader::push`], but uses `record` instead of reading it again. `pop` verifies it.
+    pub(crate) fn push_with_record(&mut self, key: Bytes, entry: IndexEntry, record: Option<Bytes>) {
         self.draining = false;
         let bytes = entry.record_len(&key);
         if self.current.len() == BATCH_ROWS || self.current_bytes + bytes > BATCH_BYTES {
@@ -136,7 +141,7 @@ impl ValueReader {
         self.current.push(PendingRow {
             key,
             entry,
-            source: RecordSource::Single,
+            source: record.map_or(RecordSource::Single, RecordSource::Read),
         });
     }
 
@@ -410,10 +415,11 @@ impl ReadBatch {
 }
 
 impl PendingRow {
-    /// Returns segment and byte range of the record; `None` if the value is inline.
+    /// Returns segment and byte range of the record; `None` if it is inline or read already.
     fn span(&self) -> Option<(SegmentId, Range<u64>)> {
         match &self.entry.location {
             ValueLocation::Inline(_) => None,
+            ValueLocation::At(_) if matches!(self.source, RecordSource::Read(_)) => None,
             ValueLocation::At(at) => {
                 let end = at.offset.saturating_add(self.entry.record_len(&self.key));
                 Some((at.segment, at.offset..end))

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use nezha_api::etcd::compare::CompareTarget;
 use nezha_api::etcd::{Compare, TxnRequest};
-use nezha_gc::plan::{GcJob, GcReason, LEVEL_LOG, SegmentStat};
+use nezha_gc::plan::{GcJob, GcReason, LEVEL_LOG, LEVEL_RUNS, SegmentStat};
 use nezha_vlog::SegmentId;
 use nezha_vlog::fs::CrashFs;
 
@@ -152,12 +152,10 @@ fn gc_job_quarantines_a_corrupt_segment() {
     assert_only_corrupt(&node, &[]);
 }
 
-/// Gc reads the keys of log segments to find their live records. If they are corrupt, only live records
-/// matter.
 #[test]
-fn corrupt_key_stops_gc_only_if_its_record_is_live() {
+fn the_corrupt_key_of_a_live_record_stops_gc() {
     let fs = CrashFs::new();
-    let mut node = filled(&fs);
+    let node = filled(&fs);
     let in_key = nezha_vlog::format::RECORD_HEADER_LEN + 2;
     let (segment, path, offset) = flip_at(&fs, &node, &key(10), in_key);
     match run_gc(&node, LEVEL_LOG) {
@@ -165,16 +163,31 @@ fn corrupt_key_stops_gc_only_if_its_record_is_live() {
         other => panic!("{other:?}"),
     }
     assert!(!stat(&node, segment).eligible);
+}
 
-    let fs = CrashFs::new();
-    node = filled(&fs);
-    flip_at(&fs, &node, &key(10), in_key);
-    node.put(&key(10), &[10; VALUE_BYTES]);
-    node.apply();
-    node.purge();
-    assert!(run_gc(&node, LEVEL_LOG).unwrap().finished);
-    assert!(!node.store.marks().is_corrupt());
-    assert_only_corrupt(&node, &[]);
+/// The job cannot read past the corrupt record, so it finds the following records through the index.
+#[test]
+fn gc_collects_corrupt_garbage_with_a_scan_of_the_index() {
+    for level in [LEVEL_LOG, LEVEL_RUNS] {
+        let fs = CrashFs::new();
+        let mut node = filled(&fs);
+        if level == LEVEL_RUNS {
+            assert!(!run_gc(&node, LEVEL_LOG).unwrap().has_scanned_index);
+        }
+        let in_key = nezha_vlog::format::RECORD_HEADER_LEN + 2;
+        let (segment, path, _) = flip_at(&fs, &node, &key(2), in_key);
+        assert_eq!(stat(&node, segment).level, level);
+        node.put(&key(2), &[2; VALUE_BYTES]);
+        node.apply();
+        node.purge();
+
+        let done = run_gc(&node, level).unwrap();
+        assert!(done.finished && done.has_scanned_index, "L{level}: {done:?}");
+        node.store.delete_obsolete_files().unwrap();
+        assert!(fs.get(&path).is_none(), "{path:?} was not deleted");
+        assert!(!node.store.marks().is_corrupt());
+        assert_only_corrupt(&node, &[]);
+    }
 }
 
 #[test]

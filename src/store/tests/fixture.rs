@@ -34,8 +34,6 @@ pub(crate) fn options() -> StoreOptions {
         inline_value_max: 16,
         value_segment_bytes: 1 << 20,
         relocate_keys: 4,
-        // Jobs over log segments look their keys up, and all others scan the index.
-        gc_lookup_cost: 0,
         log,
         ..StoreOptions::default()
     }

@@ -88,7 +88,7 @@ fn profiles(rng: &mut StdRng) -> Vec<Profile> {
         log_cache_bytes: 1 << 20,
         value_segment_bytes: 64 << 10,
         inline_value_max: 128,
-        gc_lookup_cost: 0,
+        gc_memory_bytes: 1 << 20,
     };
     let mut other = |name, gc, crashes, lags| Profile {
         name,
@@ -100,7 +100,7 @@ fn profiles(rng: &mut StdRng) -> Vec<Profile> {
         log_cache_bytes: [0, 4 << 10, 1 << 20][rng.random_range(0..3)],
         value_segment_bytes: rng.random_range(1 << 10..16 << 10),
         inline_value_max: INLINE_MAX[rng.random_range(0..INLINE_MAX.len())],
-        gc_lookup_cost: rng.random_range(0..3),
+        gc_memory_bytes: [2 << 10, 16 << 10, 1 << 20][rng.random_range(0..3)],
     };
     let tiny = Profile {
         jobs: 60,

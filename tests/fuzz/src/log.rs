@@ -122,8 +122,8 @@ fn read(log: &Log, is_valid: bool) {
         }
     }
     for segment in log.segments().iter().filter(|segment| segment.sealed) {
-        if let Some(mut keys) = expect_intact(log.segment_keys(segment.id), is_valid) {
-            while expect_intact(keys.next_group(), is_valid).flatten().is_some() {}
+        if let Some(mut records) = expect_intact(log.segment_records(segment.id), is_valid) {
+            while expect_intact(records.next_group(), is_valid).flatten().is_some() {}
         }
     }
 }

@@ -271,6 +271,39 @@ fn new_keys_are_sorted_only_after_a_scan_or_on_request() {
     cluster.kill_and_check();
 }
 
+#[test]
+fn all_members_sort_a_store_beyond_their_memory_without_a_scan() {
+    // Each member has a thousandth of the memory of this machine.
+    let options = [SHORT_HISTORY, "--machine-nodes=1000"];
+    let mut cluster = with_small_segments(Cluster::new(3), &options);
+    cluster.start_all();
+    block_on(async {
+        cluster.wait_serving().await;
+        let conn = cluster.nodes[0].conn();
+        // The load ends when the store has outgrown the memory.
+        for batch in 0.. {
+            assert!(batch < 1000, "no background job has started");
+            for n in 0..64 {
+                conn.put_surely(&format!("{n}/{batch}"), vec![7u8; 15 << 10])
+                    .await;
+            }
+            let status = conn.gc_status().await.unwrap();
+            if status.bytes_copied > 0 || status.debt.unwrap().l0_bytes > 0 {
+                break;
+            }
+        }
+        for node in &cluster.nodes {
+            eventually("a sorted store", SERVING_PATIENCE, || async {
+                let status = node.conn().gc_status().await.unwrap();
+                let is_sorted = status.levels[1].live_bytes > status.live_bytes / 10 * 9;
+                is_sorted.then_some(()).ok_or_else(|| format!("{status:?}"))
+            })
+            .await;
+        }
+    });
+    cluster.kill_and_check();
+}
+
 /// Regression: up to 128 MiB in the active log segment stayed unsorted, and kept their garbage.
 #[test]
 fn a_requested_run_includes_the_active_log_segment() {

@@ -16,7 +16,7 @@ use crate::fs::File;
 use crate::ids::SegmentId;
 
 /// A read that skips more than this is not sequential: the buffer starts small again.
-const SKIP_MAX: u64 = 64 << 10;
+pub(super) const SKIP_MAX: u64 = 64 << 10;
 /// Length of the buffer after a skip.
 const BUFFER_MIN: u64 = 4 << 10;
 /// The length doubles up to this one with each sequential read.
@@ -56,8 +56,6 @@ pub(crate) struct FrameReader {
     buffer: Bytes,
     buffer_offset: u64,
     buffer_len: u64,
-    /// Bytes read from the file so far.
-    pub(crate) bytes_read: u64,
 }
 
 /// A verified frame without its values.
@@ -95,7 +93,6 @@ impl FrameReader {
             buffer: Bytes::new(),
             buffer_offset: 0,
             buffer_len: BUFFER_MIN,
-            bytes_read: 0,
         }
     }
 
@@ -141,7 +138,6 @@ impl FrameReader {
                 }
                 _ => FrameError::Io(e),
             })?;
-        self.bytes_read += len;
         self.buffer = buf.into();
         self.buffer_offset = at;
         Ok(())

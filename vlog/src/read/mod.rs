@@ -2,7 +2,7 @@
 
 pub(crate) mod frame_reader;
 pub(crate) mod segment_bytes;
-pub(crate) mod segment_keys;
+pub(crate) mod segment_records;
 
 use std::ops::Range;
 

@@ -32,7 +32,8 @@ pub(super) fn render(gc: &GcStatusResponse) -> Markup {
     let state = match &gc.job {
         _ if gc.paused => "Paused".to_owned(),
         Some(job) => {
-            let percent = job.copied_bytes * 100 / job.copy_bytes.max(1);
+            let percent =
+                (job.read_bytes + job.copied_bytes) * 100 / (job.input_bytes + job.copy_bytes).max(1);
             format!("Writing L{}: {}%", job.output_level, percent.min(100))
         }
         None if gc.automatic => "Idle".to_owned(),

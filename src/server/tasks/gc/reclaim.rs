@@ -37,6 +37,12 @@ pub(super) struct Passes {
     compacted: AtomicU64,
 }
 
+impl Passes {
+    pub(super) fn is_running(&self) -> bool {
+        self.running.try_lock().is_err()
+    }
+}
+
 impl GcWorker {
     /// Frees the present garbage, except what a reader, a backup or a lagging member needs. The work
     /// continues if the caller drops the future. `compacted` is the revision of its compaction, or 0.

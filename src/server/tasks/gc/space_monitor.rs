@@ -189,6 +189,7 @@ impl GcWorker {
             self.has_obsolete_files.notify_one();
         }
         let mut worker = self.state();
+        let is_repair_due = worker.repairs.values().any(|at| at.into_std() <= now);
         let state = State {
             now,
             segments: stats.segments,
@@ -210,6 +211,7 @@ impl GcWorker {
             worker: Worker {
                 is_paused: worker.paused,
                 has_failed: worker.has_failed,
+                is_awaited: worker.is_requested() || self.passes.is_running() || is_repair_due,
                 request,
                 running: worker.running.as_ref().map(JobProgress::report),
                 finished: std::mem::take(&mut worker.finished),

@@ -1,7 +1,7 @@
 //! State of gc and of the files it manages, for `kvctl gc status`.
 
 use nezha_api::v1::{GcDebt, GcJob, GcLevel, GcPin, GcSpace, GcStatusResponse, HistoryStatus};
-use nezha_gc::plan::{SegmentStat, debt};
+use nezha_gc::plan::{Background, SegmentStat, debt};
 use nezha_gc::policy::{CatchUp, Decisions, LogHolder};
 use nezha_store::history::HistoryReader;
 use nezha_store::{PinnedBy, StoreError, StoreStats};
@@ -61,7 +61,13 @@ impl GcWorker {
         let is_pinned =
             |stat: &&SegmentStat| !stat.eligible || decisions.waits_for_reader && stat.garbage_bytes() > 0;
         let pins = stats.iter().filter(is_pinned).map(pin).collect();
-        let debt = debt(&stats, usage, &self.settings.limits);
+        let settings = &self.settings;
+        let mut debt = debt(&stats, usage, &settings.limits);
+        if settings.is_automatic
+            && let Some(background) = Background::new(&stats, usage, &settings.limits, settings.memory_bytes)
+        {
+            debt = debt.worst(background.debt());
+        }
         let index_bytes = self.store.index_bytes()?;
         let state = self.state();
         let job = state
@@ -146,6 +152,8 @@ fn job_status(progress: &JobProgress, pause_ratio: f64) -> GcJob {
         reason: job.reason.to_string(),
         inputs: job.inputs.len() as u64,
         output_level: job.output_level.into(),
+        input_bytes: job.input_bytes,
+        read_bytes: progress.bytes_read,
         copy_bytes: job.copy_bytes,
         copied_bytes: *bytes_copied,
         elapsed_ms: u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX),

@@ -115,6 +115,7 @@ pub(super) struct PlannedJob {
 #[derive(Debug)]
 pub(super) struct JobProgress {
     pub(super) job: GcJob,
+    pub(super) bytes_read: u64,
     pub(super) bytes_copied: u64,
     pub(super) started: Instant,
     /// Time in which the job has not worked.
@@ -127,6 +128,7 @@ impl JobProgress {
             reason: self.job.reason,
             copy_bytes: self.job.copy_bytes,
             freed_bytes: self.job.freed_bytes,
+            read_bytes: self.bytes_read,
             copied_bytes: self.bytes_copied,
             busy: self.started.elapsed().saturating_sub(self.pauses),
         }
@@ -324,6 +326,7 @@ impl GcWorker {
         let before = self.sealed_segments();
         self.state().running = Some(JobProgress {
             job: planned.job.clone(),
+            bytes_read: 0,
             bytes_copied: 0,
             started: Instant::now(),
             pauses: Duration::ZERO,
@@ -344,7 +347,7 @@ impl GcWorker {
         drop(state);
         let JobProgress { job, started, .. } = progress;
         // The repair of a lost record is repeated without any result.
-        if job.reason != GcReason::Repair || stats != RewriteStats::default() {
+        if job.reason != GcReason::Repair || stats.records > 0 || stats.finished {
             tracing::info!(
                 reason = %job.reason,
                 inputs = job.inputs.len(),
@@ -352,6 +355,7 @@ impl GcWorker {
                 records = stats.records,
                 bytes = stats.bytes,
                 overtaken = stats.overtaken,
+                scanned_index = stats.has_scanned_index,
                 finished = stats.finished,
                 seconds = started.elapsed().as_secs_f64(),
                 "gc job ended"
@@ -436,14 +440,15 @@ impl GcWorker {
 
     /// Adds to the progress of the running job. Breaks if gc was paused.
     pub(super) fn record_step(&self, step: GcStep) -> ControlFlow<()> {
-        let bytes = match step {
-            GcStep::Search(_) => 0,
-            GcStep::Copy(bytes) => bytes,
+        let (read, copied) = match step {
+            GcStep::Search(bytes) => (bytes, 0),
+            GcStep::Copy(bytes) => (0, bytes),
         };
         let mut state = self.state();
-        state.bytes_copied += bytes;
+        state.bytes_copied += copied;
         if let Some(progress) = &mut state.running {
-            progress.bytes_copied += bytes;
+            progress.bytes_read += read;
+            progress.bytes_copied += copied;
         }
         if state.paused {
             ControlFlow::Break(())

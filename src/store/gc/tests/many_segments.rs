@@ -21,8 +21,6 @@ fn open(fs: &CrashFs, engine: &Arc<MapEngine>) -> Fixture {
     let options = StoreOptions {
         value_segment_bytes: 1,
         relocate_keys: 1000,
-        // All jobs scan the index.
-        gc_lookup_cost: u64::MAX,
         log: nezha_vlog::Options::default().with_segment_bytes(SEGMENT_BYTES),
         ..options()
     };

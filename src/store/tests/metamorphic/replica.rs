@@ -47,7 +47,7 @@ pub(super) struct Profile {
     pub log_cache_bytes: u64,
     pub value_segment_bytes: u64,
     pub inline_value_max: u32,
-    pub gc_lookup_cost: u64,
+    pub gc_memory_bytes: u64,
 }
 
 impl Profile {
@@ -60,7 +60,7 @@ impl Profile {
                 .with_cache_bytes(self.log_cache_bytes),
             // Several batches per job.
             relocate_keys: 4,
-            gc_lookup_cost: self.gc_lookup_cost,
+            gc_memory_bytes: self.gc_memory_bytes,
             ..StoreOptions::default()
         }
     }
@@ -362,7 +362,7 @@ impl<'a> Replica<'a> {
             GcReason::L0Debt => "job: L0 debt",
             GcReason::Overlap => "job: overlap",
             GcReason::Repair => "job: repair",
-            GcReason::Full => unreachable!("only `plan_full` returns it"),
+            GcReason::Full | GcReason::Background => unreachable!("`plan` does not return it"),
         });
         let store = Arc::clone(&self.node.store);
         let done = rewrite(&store, &job, found.store, &mut |_| self.on_step())?;

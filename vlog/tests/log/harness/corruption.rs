@@ -22,7 +22,7 @@ pub fn check_corruption(history: &mut History) {
     let recovered = report.recovery.expect("there are segments").expect("valid");
     let (newest, sealed) = recovered.segments.split_last().expect("there are segments");
 
-    keys_of_sealed_segments(history, sealed, &items);
+    puts_of_sealed_segments(history, sealed, &items);
     durable_data_corrupt(history, newest.id, &items);
     last_group_corrupt(history, newest.id, &items);
     for header in sealed
@@ -55,23 +55,25 @@ pub fn check_corruption(history: &mut History) {
     });
 }
 
-/// The keys of a segment include those of purged and truncated entries.
-fn keys_of_sealed_segments(history: &History, sealed: &[SegmentInfo], items: &[Item]) {
+/// The puts of a segment include those of purged and truncated entries.
+fn puts_of_sealed_segments(history: &History, sealed: &[SegmentInfo], items: &[Item]) {
     let (log, _, _) =
         Log::open(Arc::new(history.fs.fork()), &history.dir, history.options.clone()).expect("valid");
     for segment in sealed {
         let of_segment = items.iter().filter_map(|item| match item {
             Item::Record {
                 value_ref, record, ..
-            } if value_ref.segment == segment.id => Some(&record.key),
+            } if value_ref.segment == segment.id && !record.is_delete => {
+                Some((record.key.clone(), *value_ref))
+            }
             _ => None,
         });
-        let mut groups = log.segment_keys(segment.id).expect("exists");
-        let mut keys = Vec::new();
+        let mut groups = log.segment_records(segment.id).expect("exists");
+        let mut puts = Vec::new();
         while let Some(group) = groups.next_group().expect("no corruption") {
-            keys.extend(group.keys);
+            puts.extend(group.records.into_iter().map(|record| (record.key, record.at)));
         }
-        assert!(of_segment.eq(&keys), "{}", segment.id);
+        assert!(of_segment.eq(puts), "{}", segment.id);
     }
 }
 

@@ -115,6 +115,10 @@ pub fn progress(job: &GcJob) -> String {
     if job.copy_bytes == 0 {
         return "nothing to copy".into();
     }
+    if job.copied_bytes == 0 && job.read_bytes > 0 {
+        let (read, all) = (format_bytes(job.read_bytes), format_bytes(job.input_bytes));
+        return format!("{read} of {all} read");
+    }
     // Rounded down: 100% only if all is copied.
     let percent = (job.copied_bytes.min(job.copy_bytes) as f64 / job.copy_bytes as f64 * 100.0).floor();
     let mut text = format!(
@@ -161,6 +165,8 @@ mod tests {
             reason: "garbage".into(),
             inputs: 3,
             output_level: 1,
+            input_bytes: 60 << 20,
+            read_bytes: 30 << 20,
             copy_bytes: 40 << 20,
             copied_bytes: 10 << 20,
             elapsed_ms: 2500,
@@ -173,6 +179,8 @@ mod tests {
         assert_eq!(progress(&job), "40MiB of 40MiB copied, 99%");
         job.copied_bytes = 50 << 20;
         assert_eq!(progress(&job), "50MiB of 40MiB copied, 100%");
+        job.copied_bytes = 0;
+        assert_eq!(progress(&job), "30MiB of 60MiB read");
         assert_eq!(progress(&GcJob::default()), "nothing to copy");
     }
 

@@ -236,8 +236,9 @@ impl GcProgress {
             self.bar.set_message("no running job");
             return;
         };
-        self.bar.set_length(job.copy_bytes.max(1));
-        self.bar.set_position(job.copied_bytes.min(job.copy_bytes));
+        self.bar.set_length((job.input_bytes + job.copy_bytes).max(1));
+        self.bar
+            .set_position(job.read_bytes.min(job.input_bytes) + job.copied_bytes.min(job.copy_bytes));
         self.bar
             .set_message(format!("{}: {}", job.reason, format::progress(job)));
         let text = format::job(job);

@@ -30,13 +30,14 @@ is the space that gc of a whole level would free.
 Gc cannot delete pinned files. Reasons: any long reader (read), a snapshot that is being sent
 (snapshot), entries that Raft or a lagging follower may need (log), a corrupt live value
 (corruption, see `kvctl status`).
-Unsorted: log segments that gc will sort because scans have read them.
+Unsorted: log segments that gc will sort because scans have read them, or because the store has
+outgrown its memory.
 Space: normal; urgent: gc has priority over clients; delayed: a leader slows puts to the pace of gc;
 stopped (up to 0.3.0): a leader rejects writes.
 Exits with 0 if all endpoints responded, otherwise with 3, 4 or 5 for the first error.
 JSON keys of a member: endpoint, error, name, automatic, paused, requested, levels (level, files,
 bytes, live_bytes, garbage_bytes), file_bytes, live_bytes, index_bytes,
-space_amplification, job (null, or reason,
+space_amplification, job (null, or reason, input_bytes, read_bytes,
 inputs, output_level, copy_bytes, copied_bytes, elapsed_ms, bytes_per_second), pins (file, bytes,
 reason), jobs_finished, bytes_copied, files_deleted, last_error, cluster_id, node_id,
 leader_id, term, revision, space (state, limit_bytes, pinned_garbage_bytes, disk_free_bytes,

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use nezha_vlog::SegmentId;
 
 use super::{Segment, Sim};
+use crate::plan::background::JOB_PER_MILLE;
 use crate::plan::segment_stat::from_per_mille;
 use crate::plan::{
     GcJob, GcReason, KeyRange, LEVEL_BOTTOM, LEVEL_RUNS, Limits, SegmentStat, Usage, pressure,
@@ -81,7 +82,11 @@ pub(in crate::plan) fn check_job(job: &GcJob, stats: &[SegmentStat], usage: Usag
         }
     }
     let allowed = pressure(stats, usage, limits).limit_bytes - usage.live_bytes;
-    let most = from_per_mille(allowed, u64::from(limits.job_per_mille))
+    let job_per_mille = match job.reason {
+        GcReason::Background => JOB_PER_MILLE,
+        _ => limits.job_per_mille,
+    };
+    let most = from_per_mille(allowed, u64::from(job_per_mille))
         .min(limits.job_bytes_max)
         .max(limits.segment_bytes.saturating_mul(4));
     // The smallest job collects one segment, or merges it with its neighbours in L2.

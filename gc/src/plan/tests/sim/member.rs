@@ -20,6 +20,7 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 pub(in crate::plan) struct Member {
     pub(in crate::plan) now: Instant,
     pub(in crate::plan) is_paused: bool,
+    pub(in crate::plan) memory_bytes: u64,
     pub(in crate::plan) run: Option<ManualRun>,
     /// The history takes disk space like inline values, outside of the segments.
     pub(in crate::plan) history: HistoryUsage,
@@ -41,6 +42,7 @@ impl Member {
         Member {
             now,
             is_paused: false,
+            memory_bytes: 0,
             run: None,
             history: HistoryUsage::default(),
             history_limit: 0,
@@ -147,6 +149,7 @@ impl Sim {
             reason: running.job.reason,
             copy_bytes: running.job.copy_bytes,
             freed_bytes: running.job.freed_bytes,
+            read_bytes: copied_bytes,
             copied_bytes,
             busy: Duration::from_secs_f64(copied_bytes as f64 / self.copy_rate()),
         })
@@ -157,6 +160,7 @@ impl Sim {
         self.delete_obsolete();
         let settings = Settings {
             is_automatic: true,
+            memory_bytes: self.member.memory_bytes,
             lagging_log_bytes_max: 64 * SEGMENT_BYTES,
             history: HistoryLimit::Fixed(self.member.history_limit),
             limits: self.limits.clone(),
@@ -233,6 +237,7 @@ impl Sim {
             worker: Worker {
                 is_paused: member.is_paused,
                 has_failed: false,
+                is_awaited: member.run.is_some(),
                 request,
                 running: self.job_report(),
                 finished,

@@ -1,0 +1,103 @@
+//! Decides when [`Background`] jobs may use the disk.
+//!
+//! Writes are *heavy* if they exceed an eighth of the rate at which this member sorts. Unlike a limit in
+//! bytes, this suits every machine. The busy time of the log would not do: with group commit, it syncs
+//! nearly all the time under light writes, too.
+//!
+//! | Writes | A job starts | It works for |
+//! |---|---|---|
+//! | none | yes | all of the time |
+//! | light | yes | at least a quarter of the time, which is twice as fast as the writes |
+//! | heavy | only to measure the rate | 3 % of the time |
+
+use std::time::{Duration, Instant};
+
+use super::jobs::JobRequest;
+use super::pace::Rates;
+use super::pins::long_readers;
+use super::state::{Settings, State};
+use crate::plan::{Background, GcJob, GcReason, Limits, Pressure};
+
+/// Writes are heavy above this share of the sort rate.
+const HEAVY_SHARE: f64 = 0.125;
+/// Seconds for which a job pauses per second of work under heavy writes.
+const HEAVY_PAUSE_RATIO: f64 = 32.0;
+/// The same under the highest light writes. Fewer writes shorten the pauses in proportion.
+const LIGHT_PAUSE_RATIO_MAX: f64 = 3.0;
+/// A running job shows its rate after this much work.
+const MEASURED_WORK_MIN: Duration = Duration::from_millis(500);
+/// The sort rate expires after this time. Otherwise one slow job could prevent all further ones.
+const RATE_LIFETIME: Duration = Duration::from_mins(10);
+
+/// The decisions about background jobs.
+#[derive(Default)]
+pub(super) struct Sorting {
+    pub(super) job: Option<GcJob>,
+    /// The active log segment must be sealed, so that a job can sort it.
+    pub(super) seals_log: bool,
+    /// Replaces the usual rate limit of the running job.
+    pub(super) pause_ratio: Option<f64>,
+}
+
+/// The bytes that the latest background job has sorted per second of work, and the time of the measurement.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct SortRate(Option<(f64, Instant)>);
+
+impl SortRate {
+    /// Returns the rate; `None` if it is unknown.
+    pub(super) fn update(&mut self, state: &State) -> Option<f64> {
+        let running = state.worker.running.filter(|job| job.busy >= MEASURED_WORK_MIN);
+        for job in state.worker.finished.iter().chain(&running) {
+            if job.reason == GcReason::Background {
+                // A job first reads each byte, and then copies it.
+                let bytes = (job.read_bytes + job.copied_bytes) as f64 / 2.0;
+                self.0 = Some((bytes / job.busy.as_secs_f64(), state.now));
+            }
+        }
+        let (rate, measured_at) = self.0?;
+        (state.now - measured_at < RATE_LIFETIME).then_some(rate)
+    }
+}
+
+/// Decides for a member with automatic gc that has planned no other job.
+pub(super) fn decide(
+    settings: &Settings,
+    state: &State,
+    limits: &Limits,
+    pressure: &Pressure,
+    rates: &Rates,
+    sort_rate: Option<f64>,
+) -> Sorting {
+    let mut sorting = Sorting::default();
+    // Other work needs the worker, so a running job must end at the usual rate.
+    if state.worker.is_awaited
+        || state.snapshot_bytes > 0
+        || pressure.needs_gc()
+        || limits.available_bytes == 0
+    {
+        return sorting;
+    }
+    let is_idle = rates.is_idle(state.now);
+    // The writes in relation to the highest light ones; `None` if unknown.
+    let load = if is_idle {
+        Some(0.0)
+    } else {
+        sort_rate.map(|rate| rates.write_rate() / (rate * HEAVY_SHARE))
+    };
+    let wants_job = matches!(state.worker.request, Some(JobRequest::Automatic));
+    if let Some(job) = state.worker.running {
+        let light_load = load.filter(|load| *load <= 1.0);
+        let ratio = light_load.map_or(HEAVY_PAUSE_RATIO, |load| load * LIGHT_PAUSE_RATIO_MAX);
+        sorting.pause_ratio = (job.reason == GcReason::Background).then_some(ratio);
+    } else if (is_idle || wants_job)
+        && load.is_none_or(|load| load <= 1.0)
+        && long_readers(state).next().is_none()
+        && let Some(background) = Background::new(&state.segments, state.usage, limits, settings.memory_bytes)
+    {
+        let sealed_bytes = state.segments.iter().map(|stat| stat.live_bytes).sum();
+        let active_bytes = state.usage.live_bytes.saturating_sub(sealed_bytes);
+        sorting.seals_log = is_idle && background.needs_active_segment(active_bytes, state.usage);
+        sorting.job = wants_job.then(|| background.plan(pressure)).flatten();
+    }
+    sorting
+}
