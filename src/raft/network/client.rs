@@ -23,6 +23,7 @@ use openraft::raft::{
     VoteRequest, VoteResponse,
 };
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 
@@ -242,23 +243,21 @@ impl PeerClient {
         let (guard, dropped) = oneshot::channel::<()>();
         let inbound = self.open_append_stream(outbound.take_until(dropped)).await?;
         let this = &*self;
-        let state = (inbound, inflights, (guard, matched));
+        let state = (inbound, inflights, (guard, matched), None);
         let responses = stream::unfold(Some(state), move |state| async move {
-            let (mut inbound, inflights, (guard, matched)) = state?;
+            let (mut inbound, inflights, (guard, matched), mut delays_purge_since) = state?;
+            let (timing, purges) = (&this.network.timing, &this.network.purge_limit);
             // No timeout, because a large entry may take any time. The connection ends if the peer is lost.
             let message = loop {
-                if let Ok(message) =
-                    tokio::time::timeout(this.network.timing.silence(), inbound.message()).await
-                {
-                    break message;
-                }
-                // A member with a full or hanging disk would delay the purge, and so stall the writes.
-                if this
-                    .network
-                    .purge_limit
-                    .is_requested_after(matched.load(Ordering::Relaxed))
-                {
+                // openraft postpones a purge until this member has the entries. A slow or hanging member
+                // would delay gc, and so stall the writes.
+                if !purges.is_requested_after(matched.load(Ordering::Relaxed)) {
+                    delays_purge_since = None;
+                } else if delays_purge_since.get_or_insert_with(Instant::now).elapsed() >= timing.silence() {
                     break Err(Status::aborted("the member lags behind a purge of the log"));
+                }
+                if let Ok(message) = tokio::time::timeout(timing.heartbeat, inbound.message()).await {
+                    break message;
                 }
             };
             match message {
@@ -271,7 +270,8 @@ impl PeerClient {
                         if let Ok(Some(last)) = &result {
                             matched.store(last.index, Ordering::Relaxed);
                         }
-                        Some((Ok(result), Some((inbound, inflights, (guard, matched)))))
+                        let state = (inbound, inflights, (guard, matched), delays_purge_since);
+                        Some((Ok(result), Some(state)))
                     }
                     Err(error) => Some((Err(this.network_error(error)), None)),
                 },

@@ -107,7 +107,7 @@ impl IncomingSnapshot {
         refused.filter(|refused| refused.at.elapsed() < REFUSAL_LIFETIME)
     }
 
-    /// Checks that a snapshot fits. After gc it may use the reserve, because it frees the old store.
+    /// Checks that a snapshot fits. After gc, it may use the reserve: its install deletes the old store.
     pub(super) fn admit(
         &self,
         needed_bytes: u64,

@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 
 use nezha_api::v1::Consistency;
 use nezha_client::{Client, ClientOptions};
-use nezha_jepsen::cluster::{CLIENT_PORT, Cluster, Conn, Network, PEER_PORT, block_on, tls};
+use nezha_jepsen::cluster::{
+    CLIENT_PORT, Cluster, Conn, Network, PEER_PORT, SERVING_PATIENCE, block_on, eventually, tls,
+};
 
 use crate::harness::random;
 
@@ -65,6 +67,43 @@ fn a_large_value_arrives_over_slow_connections() {
         let log = cluster.nodes[leader].process().log();
         assert!(!log.contains("snapshot transfer interrupted"), "{log}");
         cluster.kill_and_check();
+    });
+    tested.unwrap();
+}
+
+/// Regression: a purge waited as long as a lagging follower responded, so gc freed no space on a short disk.
+#[test]
+fn a_slow_follower_does_not_block_a_purge() {
+    let network = Network::new(3, &[PEER_PORT]).unwrap();
+    let tested = network.inside(|| {
+        let mut cluster = Cluster::on_network(&network).steady();
+        cluster.start_all();
+        let (leader, slow) = block_on(async {
+            cluster.wait_serving().await;
+            let leader = cluster.leader().await;
+            let slow = (leader + 1) % 3;
+            cluster.nodes[slow].kill();
+            // The follower needs 50 s for this log.
+            network.limit_bandwidth(leader, slow, Some(1_000_000)).unwrap();
+            let conn = cluster.nodes[leader].conn();
+            for _ in 0..200 {
+                conn.put_surely("key", vec![7_u8; 250_000]).await;
+            }
+            (leader, slow)
+        });
+        cluster.start_all();
+        block_on(async {
+            eventually("the start of the catch-up", SERVING_PATIENCE, || async {
+                let applied = cluster.status(slow).await.applied_index;
+                (applied > 20).then_some(()).ok_or(format!("applied {applied}"))
+            })
+            .await;
+            let conn = cluster.nodes[leader].conn().patience(TRANSFER_PATIENCE);
+            conn.purge(0).await.unwrap();
+            cluster.wait_caught_up().await;
+        });
+        let log = cluster.nodes[slow].process().log();
+        assert!(log.contains("installed a snapshot"), "{log}");
     });
     tested.unwrap();
 }
