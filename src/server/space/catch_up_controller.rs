@@ -1,4 +1,7 @@
 //! Chooses the rate at which lagging members receive log entries and snapshots.
+//!
+//! A transfer shares the disk and the network with the writes in progress, so its rate is [`RATE_MAX`]
+//! divided by their mean number. If the transfer delays the writes, more of them wait, and its rate falls.
 
 use std::time::Duration;
 
@@ -11,15 +14,17 @@ use nezha_gc::rate_limiter::UNBOUNDED;
 /// limit, the latency of clients is several times higher. Half this rate did not lower it further, but left
 /// the cluster with one replica less for twice as long.
 const RATE_MIN: u64 = 64 << 20;
+/// Rate while at most one write is in progress, in bytes per second.
+const RATE_MAX: u64 = 1 << 30;
 
 /// The rate has no limit after this time without a commit: clients are idle, or the majority needs the
 /// lagging member.
 const IDLE: Duration = Duration::from_secs(1);
 
-/// Weight of one sample in the moving average `idle_share`.
+/// Weight of one sample in the moving average of the writes in progress.
 const SAMPLE_WEIGHT: f64 = 0.1;
-/// Highest `idle_share`. It allows 16 times [`RATE_MIN`].
-const IDLE_SHARE_MAX: f64 = 15.0 / 16.0;
+/// This number of writes in progress lowers the rate to [`RATE_MIN`].
+const BUSY_WRITES: u64 = RATE_MAX / RATE_MIN;
 
 /// State of this node.
 #[derive(Debug, Clone, Copy)]
@@ -30,7 +35,7 @@ pub struct CatchUpInputs {
     /// Growth of the log in bytes per second.
     pub write_rate: u64,
     pub committed: Option<LogId>,
-    /// The last log entry. A write is in progress unless it is committed.
+    /// The last log entry. Each uncommitted entry is a write in progress.
     pub last: Option<LogId>,
 }
 
@@ -38,8 +43,8 @@ pub struct CatchUpInputs {
 pub struct CatchUpController {
     committed: Option<LogId>,
     committed_at: Option<Instant>,
-    /// Recent share of the time without a write in progress. It falls if a transfer delays the writes.
-    idle_share: f64,
+    /// Moving average of the writes in progress. It starts at [`BUSY_WRITES`] when clients begin to write.
+    writes: Option<f64>,
 }
 
 impl CatchUpController {
@@ -50,16 +55,14 @@ impl CatchUpController {
             self.committed_at = Some(inputs.now);
         }
         if inputs.urgent || self.committed_at.is_none_or(|at| inputs.now - at >= IDLE) {
-            self.idle_share = 0.0;
+            self.writes = None;
             UNBOUNDED
         } else {
-            let sample = if inputs.last == inputs.committed {
-                IDLE_SHARE_MAX
-            } else {
-                0.0
-            };
-            self.idle_share += (sample - self.idle_share) * SAMPLE_WEIGHT;
-            let rate = (RATE_MIN as f64 / (1.0 - self.idle_share)) as u64;
+            let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
+            let uncommitted = index(inputs.last).saturating_sub(index(inputs.committed));
+            let writes = self.writes.get_or_insert(BUSY_WRITES as f64);
+            *writes += (uncommitted.min(BUSY_WRITES) as f64 - *writes) * SAMPLE_WEIGHT;
+            let rate = (RATE_MAX as f64 / writes.max(1.0)) as u64;
             // At a lower rate, a member would never catch up under heavy writes.
             rate.max(2 * inputs.write_rate)
         }
@@ -70,8 +73,9 @@ impl CatchUpController {
 mod tests {
     use super::*;
 
+    /// Regression: one client with small puts in a loop held all transfers at the minimum rate.
     #[test]
-    fn transfers_use_the_time_that_clients_leave() {
+    fn the_rate_falls_with_the_writes_in_progress() {
         let (mut controller, now) = (CatchUpController::default(), Instant::now());
         let id = |index| {
             Some(LogId {
@@ -79,7 +83,7 @@ mod tests {
                 ..LogId::default()
             })
         };
-        let factors = [1, 0, 1].map(|uncommitted| {
+        let factors = [128, 0, 1, 4, 16].map(|uncommitted| {
             let inputs = CatchUpInputs {
                 now,
                 urgent: false,
@@ -90,9 +94,9 @@ mod tests {
             for _ in 0..60 {
                 controller.next(inputs);
             }
-            controller.next(inputs) / RATE_MIN
+            (controller.next(inputs) as f64 / RATE_MIN as f64).round() as u64
         });
-        assert_eq!(factors, [1, 15, 1]);
+        assert_eq!(factors, [1, 16, 16, 4, 1]);
     }
 
     /// Regression: without the exception for uncommitted entries, a cluster whose majority needed a lagging
