@@ -16,7 +16,7 @@
 //! 6. **A client replaces the value.** It stays live in the history, whose values jobs copy to **L3**. It
 //!    becomes garbage when a log entry compacts its revision, so all members drop the same revisions.
 //!
-//! ARCHITECTURE.md defines the invariants I4 to I6.
+//! `docs/internals/invariants.md` defines the invariants I4 to I6.
 //!
 //! # Where the steps are
 //!

@@ -2,9 +2,9 @@
 //!
 //! Log segments become runs of L1. Where too many runs overlap, segments with similar key ranges are merged
 //! within L1, as in tiered compaction. Each merge divides the key range of a segment by its *fan-in*, the
-//! mean number of inputs that cover a key. The copies of a value therefore grow only with the logarithm of
-//! the store. A merge into L2 has no such bound: in a large store, one segment of a new run overlaps more of
-//! L2 than a job may copy.
+//! mean number of inputs that cover a key. The number of copies of a value therefore grows with the
+//! logarithm of the store's size. A merge into L2 has no such bound: in a large store, one segment of a new
+//! run overlaps more of L2 than a job may copy.
 
 use super::candidates::Candidates;
 use super::debt::Debt;
@@ -123,8 +123,8 @@ fn best_merge<'a>(
     for span in spans(levels) {
         covering.push(span);
         added += 1;
-        // Neighbouring keys have nearly the same segments. Skipping some of them, and some choices of
-        // inputs below, keeps the time independent of the overlap.
+        // Neighbouring keys have nearly the same segments. The search checks only a sample of the keys and
+        // of the inputs, to limit its time.
         if added < covering.len() / 8 {
             continue;
         }

@@ -74,7 +74,7 @@ impl<'k, 'a> Candidates<'k, 'a> {
     /// The best job for segments with more garbage than the limit, if it frees enough.
     pub(super) fn garbage(&self) -> Option<JobBuilder<'a>> {
         let garbage_min = u64::from(self.limits.garbage_per_mille.max(50));
-        // The allowed garbage grows with the store, but jobs do not.
+        // Without the cap, no job in a large store could free enough.
         let freed_min = from_per_mille(self.allowed_bytes, u64::from(self.limits.garbage_batch_per_mille))
             .min(self.limits.job_bytes_max / 8);
         // Log segments only in full batches: a run for each of them would fill L1 with small runs.

@@ -22,9 +22,9 @@ use crate::plan::{Background, GcJob, GcReason, Limits, Pressure};
 const HEAVY_SHARE: f64 = 0.125;
 /// Seconds for which a job pauses per second of work under heavy writes.
 const HEAVY_PAUSE_RATIO: f64 = 32.0;
-/// The same under the highest light writes. Fewer writes shorten the pauses in proportion.
+/// Seconds of pause per second of work if writes are just below heavy. It falls with the writes.
 const LIGHT_PAUSE_RATIO_MAX: f64 = 3.0;
-/// A running job shows its rate after this much work.
+/// Minimum work time before the policy measures the rate of a running job.
 const MEASURED_WORK_MIN: Duration = Duration::from_millis(500);
 /// The sort rate expires after this time. Otherwise one slow job could prevent all further ones.
 const RATE_LIFETIME: Duration = Duration::from_mins(10);
@@ -59,7 +59,7 @@ impl SortRate {
     }
 }
 
-/// Decides for a member with automatic gc that has planned no other job.
+/// Decides for a member that has automatic gc and free disk space, and has planned no other job.
 pub(super) fn decide(
     settings: &Settings,
     state: &State,
@@ -70,11 +70,7 @@ pub(super) fn decide(
 ) -> Sorting {
     let mut sorting = Sorting::default();
     // Other work needs the worker, so a running job must end at the usual rate.
-    if state.worker.is_awaited
-        || state.snapshot_bytes > 0
-        || pressure.needs_gc()
-        || limits.available_bytes == 0
-    {
+    if state.worker.has_waiting_work || state.snapshot_bytes > 0 || pressure.needs_gc() {
         return sorting;
     }
     let is_idle = rates.is_idle(state.now);

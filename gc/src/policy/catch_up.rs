@@ -8,8 +8,10 @@ use super::state::{LogHolder, LogPin, Settings, State};
 const FAR_BYTES: u64 = 64 << 20;
 /// A member has no progress after this time without a new entry.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
-/// A shorter catch-up is not reported.
+/// The status reports a catch-up only after this time.
 const REPORTED_AFTER: Duration = Duration::from_secs(5);
+/// The gain of a member is measured over the current period of this length and the previous one.
+const GAIN_PERIOD: Duration = Duration::from_secs(60);
 
 /// A follower that is far behind, and makes progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,7 +20,7 @@ pub struct CatchUp {
     pub member: u64,
     /// Size of the entries that it lacks, in bytes.
     pub missing_bytes: u64,
-    /// Bytes by which `missing_bytes` has fallen; 0 if clients write faster.
+    /// Bytes by which `missing_bytes` has fallen recently; 0 if clients write faster.
     pub gained_bytes: u64,
     /// Time in which it has gained them.
     pub elapsed: Duration,
@@ -28,13 +30,44 @@ pub struct CatchUp {
 struct Progress {
     started: Instant,
     advanced_at: Instant,
-    /// The largest lag since the start, in bytes, and its time.
-    peak: (u64, Instant),
+    /// Start of the current [`GAIN_PERIOD`].
+    period_start: Instant,
+    peak: Lag,
+    previous_peak: Lag,
+}
+
+/// The bytes that a member lacks at a time. The peak of a period is its largest lag.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Lag {
+    bytes: u64,
+    at: Instant,
+}
+
+impl Progress {
+    fn new(lag: Lag) -> Progress {
+        Progress {
+            started: lag.at,
+            advanced_at: lag.at,
+            period_start: lag.at,
+            peak: lag,
+            previous_peak: lag,
+        }
+    }
+
+    fn advance(mut self, lag: Lag) -> Progress {
+        self.advanced_at = lag.at;
+        if lag.at - self.period_start >= GAIN_PERIOD {
+            self.period_start = lag.at;
+            self.previous_peak = std::mem::replace(&mut self.peak, lag);
+        }
+        self.peak = self.peak.max(lag);
+        self
+    }
 }
 
 /// The pins that were far behind at the last decision.
 ///
-/// Only an advance of such a pin is progress, so a member that stops while it is up to date has none.
+/// A member makes progress only if it advances while it is far behind.
 #[derive(Debug, Clone, Default)]
 pub(super) struct CatchUps(Vec<(LogPin, Option<Progress>)>);
 
@@ -56,12 +89,11 @@ impl CatchUps {
         if old.index == pin.index {
             return progress.filter(|progress| now - progress.advanced_at < PROGRESS_TIMEOUT);
         }
-        let lag = (pin.bytes, now);
-        Some(Progress {
-            started: progress.map_or(now, |progress| progress.started),
-            advanced_at: now,
-            peak: progress.map_or(lag, |progress| progress.peak.max(lag)),
-        })
+        let lag = Lag {
+            bytes: pin.bytes,
+            at: now,
+        };
+        Some(progress.map_or(Progress::new(lag), |progress| progress.advance(lag)))
     }
 
     pub(super) fn has_progress(&self, pin: &LogPin) -> bool {
@@ -75,12 +107,12 @@ impl CatchUps {
             let (LogHolder::Member(member), Some(progress)) = (pin.holder, progress) else {
                 return None;
             };
-            let (peak_bytes, peak_at) = progress.peak;
+            let peak = progress.peak.max(progress.previous_peak);
             (progress.advanced_at - progress.started >= REPORTED_AFTER).then_some(CatchUp {
                 member,
                 missing_bytes: pin.bytes,
-                gained_bytes: peak_bytes.saturating_sub(pin.bytes),
-                elapsed: progress.advanced_at - peak_at,
+                gained_bytes: peak.bytes.saturating_sub(pin.bytes),
+                elapsed: progress.advanced_at - peak.at,
             })
         };
         self.0.iter().filter_map(catch_up).collect()

@@ -53,8 +53,9 @@ pub struct Decisions {
     pub is_job_postponed: bool,
     /// The active log segment must be sealed, because a small disk needs its garbage, or to sort it.
     pub seals_log: bool,
-    /// A full job must stop, because it frees no space before its end, and the disk is short.
-    pub stops_full_job: bool,
+    /// The running full or background job must stop, because the disk is short. Such a job frees no space
+    /// before its end.
+    pub stops_job: bool,
     /// The rate limit of gc: a job pauses for this many seconds per second of work.
     pub pause_ratio: f64,
     /// Jobs may purge the log up to this point. Without a job the log stays, because it has the values.
@@ -93,9 +94,9 @@ struct Carried {
     reader_wait: pins::ReaderWait,
     history: history::Trend,
     /// The store needs gc, but the planner has found no job.
-    lacks_job: bool,
+    found_no_job: bool,
     /// An incoming snapshot lacks space, and the planner has found no garbage.
-    lacks_garbage: bool,
+    found_no_garbage: bool,
 }
 
 impl Decisions {
@@ -151,17 +152,18 @@ pub fn decide(settings: &Settings, mut state: State, previous: &Decisions) -> De
     let job = job.filter(|job| !is_job_postponed || job.copy_bytes == 0);
     if matches!(state.worker.request, Some(JobRequest::Automatic)) {
         carried.reader_wait.record_plan(job.as_ref());
-        carried.lacks_job = job.is_none() && pressure.needs_gc();
-        carried.lacks_garbage = job.is_none() && state.obsolete_bytes == 0 && pins.revoked_readers.is_empty();
+        carried.found_no_job = job.is_none() && pressure.needs_gc();
+        carried.found_no_garbage =
+            job.is_none() && state.obsolete_bytes == 0 && pins.revoked_readers.is_empty();
     }
     let lacks_snapshot_space = state.lacks_snapshot_space();
-    carried.lacks_garbage &= lacks_snapshot_space;
-    let can_free_more = is_enabled && !state.worker.has_failed && !carried.lacks_garbage;
+    carried.found_no_garbage &= lacks_snapshot_space;
+    let can_free_more = is_enabled && !state.worker.has_failed && !carried.found_no_garbage;
     let seals_for_snapshot = lacks_snapshot_space && state.active_garbage_bytes >= SEALED_GARBAGE_MIN;
 
     let runs_full_job = running.is_some_and(|job| job.reason == GcReason::Full);
     let has_long_reader = pins::long_readers(&state).next().is_some();
-    let is_blocked = state.worker.has_failed || has_long_reader || runs_full_job || carried.lacks_job;
+    let is_blocked = state.worker.has_failed || has_long_reader || runs_full_job || carried.found_no_job;
     let is_gc_working = is_enabled && !is_blocked;
     carried.writer_share.update(&pressure, change, is_gc_working);
     let gc_rate = carried.rates.gc_rate(running).filter(|_| is_gc_working);
@@ -170,7 +172,9 @@ pub fn decide(settings: &Settings, mut state: State, previous: &Decisions) -> De
     let waiting_bytes = if waits_for_reader { pins.eligible_bytes } else { 0 };
 
     let sort_rate = carried.sort_rate.update(&state);
-    let sorting = if is_enabled && job.is_none() {
+    let is_disk_filling = limits.available_bytes <= expected_bytes;
+    let only_sorts = runs_full_job || running.is_some_and(|job| job.reason == GcReason::Background);
+    let sorting = if is_enabled && job.is_none() && !is_disk_filling {
         background::decide(settings, &state, &limits, &pressure, &carried.rates, sort_rate)
     } else {
         background::Sorting::default()
@@ -181,7 +185,7 @@ pub fn decide(settings: &Settings, mut state: State, previous: &Decisions) -> De
     Decisions {
         job: job.or(sorting.job),
         is_job_postponed,
-        stops_full_job: limits.available_bytes <= expected_bytes,
+        stops_job: is_disk_filling && only_sorts,
         seals_log: seals_for_space || sorting.seals_log,
         pause_ratio: sorting.pause_ratio.unwrap_or(usual_pause_ratio),
         purge_point: pins.purge_point,

@@ -98,7 +98,7 @@ pub(super) fn decide(
     // Gc needs space for one job, and clients continue to write until this job ends.
     let lead_bytes = disk.needed_bytes.max(2 * limits.segment_bytes) + expected_bytes;
     let left_after = |freed| disk.available_after(freed).saturating_sub(state.snapshot_bytes);
-    // Pins that keep less than the space that is left are not the cause of a shortage.
+    // A pin ends only if it keeps more bytes than the disk has left.
     let must_yield = |pinned: u64, unpinned| left_after(unpinned) < pinned.min(lead_bytes);
 
     let log_pins = valid_log_pins(settings, state, limits, catch_ups);

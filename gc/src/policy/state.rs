@@ -169,7 +169,7 @@ pub struct Worker {
     /// The last job has failed.
     pub has_failed: bool,
     /// A requested run, a `Defragment` or a repair needs the worker.
-    pub is_awaited: bool,
+    pub has_waiting_work: bool,
     /// The worker is ready for a job of this kind.
     pub request: Option<JobRequest>,
     /// The running job.

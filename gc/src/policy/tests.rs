@@ -102,7 +102,7 @@ fn only_short_values_beyond_the_memory_are_sorted_in_the_background() {
     assert!(!sorts(|settings, _| settings.memory_bytes = 70 * MIB));
     assert!(!sorts(|settings, _| settings.memory_bytes = 0));
     assert!(!sorts(|settings, _| settings.is_automatic = false));
-    assert!(!sorts(|_, state| state.worker.is_awaited = true));
+    assert!(!sorts(|_, state| state.worker.has_waiting_work = true));
     assert!(!sorts(|_, state| {
         for stat in &mut state.segments {
             stat.mean_record_bytes = 16 << 10;
@@ -113,6 +113,25 @@ fn only_short_values_beyond_the_memory_are_sorted_in_the_background() {
         age: LONG_PIN,
         receiver: None
     })));
+}
+
+/// Regression: a background job continued, and its copies used up the reserve of the disk.
+#[test]
+fn jobs_that_only_sort_stop_on_a_short_disk() {
+    let stops = |reason, available_mib| {
+        let mut state = member(available_mib);
+        state.worker.running = Some(JobReport {
+            reason,
+            copy_bytes: 10 * MIB,
+            freed_bytes: 0,
+            read_bytes: 0,
+            copied_bytes: 0,
+            busy: Duration::ZERO,
+        });
+        decide(&settings(), state, &Decisions::default()).stops_job
+    };
+    assert!(stops(GcReason::Background, 0) && stops(GcReason::Full, 0));
+    assert!(!stops(GcReason::Background, 100) && !stops(GcReason::Garbage, 0));
 }
 
 #[test]
@@ -127,7 +146,7 @@ fn background_jobs_yield_to_heavy_writes() {
     };
     let (settings, mut state) = outgrown();
     let mut decisions = decide(&settings, state.clone(), &Decisions::default());
-    for (case, seconds, mib_per_second, running, is_awaited, expected) in [
+    for (case, seconds, mib_per_second, running, has_waiting_work, expected) in [
         ("the rate is unknown", 9, 40, None, false, (true, 3.0)),
         ("heavy", 9, 40, Some(job), false, (false, 32.0)),
         ("a run waits", 9, 40, Some(job), true, (false, 3.0)),
@@ -138,7 +157,7 @@ fn background_jobs_yield_to_heavy_writes() {
     ] {
         state.now += Duration::from_secs(seconds);
         state.written_bytes += seconds * mib_per_second * MIB;
-        (state.worker.running, state.worker.is_awaited) = (running, is_awaited);
+        (state.worker.running, state.worker.has_waiting_work) = (running, has_waiting_work);
         decisions = decide(&settings, state.clone(), &decisions);
         assert_eq!(
             (decisions.job.is_some(), decisions.pause_ratio.round()),
@@ -200,6 +219,24 @@ fn the_log_stays_beyond_the_limit_while_a_member_makes_progress() {
         assert_eq!(steps[3].catch_ups().pop(), expected);
         assert_eq!(steps.map(|step| step.purge_point.index), [10, 2, 2, 3, 3, 10]);
     }
+}
+
+/// Regression: the gain was counted from the largest lag ever, so the status promised an end.
+#[test]
+fn a_member_that_falls_behind_again_has_no_gain() {
+    let (mut state, mut decisions) = (member(LARGE), Decisions::default());
+    let mut gains = Vec::new();
+    for (index, missing_mib) in (1..).zip([1000, 900, 500, 100, 200, 300, 400]) {
+        state.now += Duration::from_mins(1);
+        state.log.pins = vec![LogPin {
+            holder: LogHolder::Member(3),
+            index,
+            bytes: missing_mib * MIB,
+        }];
+        decisions = decide(&settings(), state.clone(), &decisions);
+        gains.extend(decisions.catch_ups().iter().map(|each| each.gained_bytes / MIB));
+    }
+    assert_eq!(gains, [400, 400, 0, 0, 0]);
 }
 
 #[test]

@@ -192,7 +192,8 @@ impl Search<'_> {
     }
 }
 
-/// Returns the length of the records from value segments. The job reports the log before the sort.
+/// Returns the length of the records from value segments. The job has counted those of the log as progress
+/// when it read them.
 fn unreported_bytes(batch: &[SegmentRecord]) -> u64 {
     let records = batch.iter().filter(|record| !record.at.segment.is_log());
     records.map(len_in_file).sum()

@@ -190,7 +190,7 @@ impl Rewriter<'_> {
         let mut flow = Ok(ControlFlow::Continue(()));
         search(&mut |found| {
             flow = match found {
-                SearchEvent::Progress(bytes) => Ok(on_step(GcStep::Search(bytes))),
+                SearchEvent::Progress(bytes) => Ok(self.report_search(bytes, on_step)),
                 SearchEvent::Live {
                     key,
                     entry,
@@ -226,6 +226,20 @@ impl Rewriter<'_> {
         } else {
             flow
         })
+    }
+
+    /// Reports the progress of a search. Breaks after the install of a snapshot, because the job would keep
+    /// the whole replaced store on the disk until its first output.
+    fn report_search(
+        &mut self,
+        bytes: u64,
+        on_step: &mut dyn FnMut(GcStep) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
+        self.store_replaced |= self.store.super_version().number() != self.super_version.number();
+        if self.store_replaced {
+            return ControlFlow::Break(());
+        }
+        on_step(GcStep::Search(bytes))
     }
 
     /// Copies the records that the reader returns without further input.

@@ -188,7 +188,9 @@ fn install_stops_a_running_job() {
         let old_number = store.super_version().number;
         let mut staged = Some(stage(store, &new_rows).unwrap());
         let mut step = 0;
-        let mut on_step = |_| {
+        let mut on_step = |kind| {
+            let is_search = matches!(kind, GcStep::Search(_));
+            assert!(step <= at || !is_search, "the job reads a replaced store");
             if step == at {
                 store.install(&staged.take().unwrap()).unwrap();
             }

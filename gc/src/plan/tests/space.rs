@@ -194,6 +194,7 @@ fn random_disturbances_cause_no_refusal() {
 fn a_terabyte_keeps_its_limit() {
     let segments = (1 << 40) / Limits::default().segment_bytes;
     let mut sim = loaded(1, segments);
+    sim.member.history_limit = segments / 8 * SEGMENT_BYTES;
     let keys = Keys::Uniform(keys_of(segments));
     overwrite(&mut sim, &keys, keys_of(segments) * 61 / 100);
     sim.set_lagging(true);

@@ -211,7 +211,7 @@ impl GcWorker {
             worker: Worker {
                 is_paused: worker.paused,
                 has_failed: worker.has_failed,
-                is_awaited: worker.is_requested() || self.passes.is_running() || is_repair_due,
+                has_waiting_work: worker.is_requested() || self.passes.is_running() || is_repair_due,
                 request,
                 running: worker.running.as_ref().map(JobProgress::report),
                 finished: std::mem::take(&mut worker.finished),

@@ -410,7 +410,7 @@ impl GcWorker {
                 self.pause_after(slice_start.elapsed());
                 slice_start = Instant::now();
             }
-            if self.has_new_corruption() || self.decisions().stops_full_job && job.reason == GcReason::Full {
+            if self.has_new_corruption() || self.decisions().stops_job {
                 return ControlFlow::Break(());
             }
             self.record_step(step)
@@ -420,7 +420,7 @@ impl GcWorker {
     /// Sleeps as long as the rate limit requires after `work`. Blocking.
     fn pause_after(&self, work: Duration) {
         let mut slept = Duration::ZERO;
-        while !self.state().paused {
+        while !self.has_new_corruption() && !self.state().paused {
             let pause = work.mul_f64(self.decisions().pause_ratio);
             let next = pause.saturating_sub(slept).min(SLICE);
             if next.is_zero() {

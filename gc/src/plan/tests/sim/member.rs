@@ -237,7 +237,7 @@ impl Sim {
             worker: Worker {
                 is_paused: member.is_paused,
                 has_failed: false,
-                is_awaited: member.run.is_some(),
+                has_waiting_work: member.run.is_some(),
                 request,
                 running: self.job_report(),
                 finished,
