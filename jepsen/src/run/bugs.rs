@@ -228,10 +228,16 @@ impl Recipe {
     /// Options of the run with the bug, or of the control run without it.
     pub fn options(&self, kvd: &Path, dir: &Path, seed: u64, seconds: u64, planted: bool) -> Options {
         let mut kvd_option: Vec<String> = self.kvd.iter().map(ToString::to_string).collect();
-        // For the other bugs, watchers only take CPU time from the clients, and a history would delay gc.
+        // For the other bugs, watchers only take CPU time from the clients.
         let tests_watches = self.kvd.iter().any(|option| option.starts_with("--watch"));
-        let (watchers, history) = if tests_watches { (8, "on") } else { (1, "off") };
+        let watchers = if tests_watches { 8 } else { 1 };
+        let tests_gc = self.kvd.contains(&SMALL[0]);
+        let history = if tests_watches || tests_gc { "on" } else { "off" };
         kvd_option.push(format!("--history={history}"));
+        if tests_gc && !tests_watches {
+            // A long history would delay gc.
+            kvd_option.push("--history-bytes-max=1MiB".to_owned());
+        }
         Options {
             seconds,
             nodes: 3,
