@@ -9,9 +9,11 @@ UNITS = {"": 1, "B": 1, "KiB": KIB, "MiB": MIB, "GiB": GIB, "MB": 10**6, "GB": 1
 
 
 def parse_size(text):
-    """Parses a size such as 256, 64KiB or 1GiB into bytes."""
+    """Parses a size such as 256, 64KiB or 1GiB into bytes. Raises ValueError for other text."""
     digits = text.rstrip("BKMGi")
-    return int(digits) * UNITS[text[len(digits):]]
+    if (unit := text[len(digits):]) not in UNITS:
+        raise ValueError(f"unknown unit {unit}")
+    return int(digits) * UNITS[unit]
 
 
 def words(text):

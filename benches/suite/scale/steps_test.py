@@ -47,5 +47,5 @@ def test_a_lost_or_repeated_put_fails_the_step(tmp_path, acknowledged, failures)
 
 
 def test_a_window_without_a_successful_put_has_the_rate_zero():
-    lines = ["Intended-UPDATE,10100,9000", "Intended-UPDATE,10900,1000", "Intended-UPDATE-FAILED,11500,7"]
+    lines = ["UPDATE,10100,9000", "UPDATE,10900,1000", "UPDATE-FAILED,11500,7"]
     assert windows_of(lines, began=10, seconds=2) == [(0.5, 2, 9), (1.5, 0, None)]

@@ -145,7 +145,7 @@ class ThreeMembers(Step):
     def overwrites(self, result):
         if result["failed"]:
             self.fail(f"overwrites failed: {result['errors']}")
-        latency = result["operations"]["Intended-UPDATE"]["latency_us"]
+        latency = result["operations"]["UPDATE"]["latency_us"]
         return {
             "acknowledged": result["ops"],
             "failed": result["failed"],
@@ -156,6 +156,8 @@ class ThreeMembers(Step):
 
     def verify(self, acknowledged, unknown):
         """Checks the number of applied puts, the bytes of each value, and that all members are equal."""
+        # Without writes, all members would sort at full speed, and take the shared cores from these reads.
+        self.kvctl("gc", "pause")
         # The version of a key counts its puts, so a lost or a repeated put changes the sum.
         applied = sum(row["version"] for row in self.rows("--keys-only")) - self.keys
         if not acknowledged <= applied <= acknowledged + unknown:
@@ -174,7 +176,7 @@ def windows_of(lines, began, seconds):
     width = math.ceil(seconds / POINTS)
     windows = collections.defaultdict(lambda: array.array("Q"))
     for line in lines:
-        if line.startswith("Intended-UPDATE,"):
+        if line.startswith("UPDATE,"):
             _, ended_ms, latency_us = line.split(",")
             windows[(int(ended_ms) / 1000 - began) // width].append(int(latency_us))
     return [
