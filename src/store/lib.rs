@@ -489,6 +489,7 @@ fn open_super_version(
     Ok(SuperVersion {
         scanned_bytes: Arc::default(),
         scanned_batches: Arc::default(),
+        waiting_gets: Arc::default(),
         number,
         index,
         values: Arc::new(values),

@@ -1,14 +1,15 @@
 //! Decides when [`Background`] jobs may use the disk.
 //!
-//! Writes are *heavy* if they exceed an eighth of the rate at which this member sorts. Unlike a limit in
-//! bytes, this suits every machine. The busy time of the log would not do: with group commit, it syncs
-//! nearly all the time under light writes, too.
+//! The *load* of clients is the sum of two parts. Unlike limits in bytes, both suit every machine.
+//! - The write rate, divided by an eighth of the rate at which this member sorts. The busy time of the log
+//!   would not do: with group commit, it syncs nearly all the time under light writes, too.
+//! - The number of gets that wait for the disk. Scans do not count, because sorting serves them.
 //!
-//! | Writes | A job starts | It works for |
+//! | Load | A job starts | It works for |
 //! |---|---|---|
-//! | none | yes | all of the time |
-//! | light | yes | at least a quarter of the time, which is twice as fast as the writes |
-//! | heavy | only to measure the rate | 3 % of the time |
+//! | 0 | yes | all of the time |
+//! | light: up to 1 | yes | at least a quarter of the time, which is twice as fast as the writes |
+//! | heavy: above 1 | yes; under heavy writes, only to measure the rate | 3 % of the time |
 
 use std::time::{Duration, Instant};
 
@@ -20,9 +21,9 @@ use crate::plan::{Background, GcJob, GcReason, Limits, Pressure};
 
 /// Writes are heavy above this share of the sort rate.
 const HEAVY_SHARE: f64 = 0.125;
-/// Seconds for which a job pauses per second of work under heavy writes.
+/// Seconds for which a job pauses per second of work under a heavy load.
 const HEAVY_PAUSE_RATIO: f64 = 32.0;
-/// Seconds of pause per second of work if writes are just below heavy. It falls with the writes.
+/// Seconds of pause per second of work at a load of 1. It falls with the load.
 const LIGHT_PAUSE_RATIO_MAX: f64 = 3.0;
 /// Minimum work time before the policy measures the rate of a running job.
 const MEASURED_WORK_MIN: Duration = Duration::from_millis(500);
@@ -70,23 +71,24 @@ pub(super) fn decide(
 ) -> Sorting {
     let mut sorting = Sorting::default();
     // Other work needs the worker, so a running job must end at the usual rate.
-    if state.worker.has_waiting_work || state.snapshot_bytes > 0 || pressure.needs_gc() {
+    if state.worker.has_waiting_work || state.needs_snapshot || pressure.needs_gc() {
         return sorting;
     }
     let is_idle = rates.is_idle(state.now);
-    // The writes in relation to the highest light ones; `None` if unknown.
-    let load = if is_idle {
+    // `None` if the sort rate is unknown.
+    let write_load = if is_idle {
         Some(0.0)
     } else {
         sort_rate.map(|rate| rates.write_rate() / (rate * HEAVY_SHARE))
     };
     let wants_job = matches!(state.worker.request, Some(JobRequest::Automatic));
     if let Some(job) = state.worker.running {
+        let load = write_load.map(|load| load + state.waiting_gets as f64);
         let light_load = load.filter(|load| *load <= 1.0);
         let ratio = light_load.map_or(HEAVY_PAUSE_RATIO, |load| load * LIGHT_PAUSE_RATIO_MAX);
         sorting.pause_ratio = (job.reason == GcReason::Background).then_some(ratio);
     } else if (is_idle || wants_job)
-        && load.is_none_or(|load| load <= 1.0)
+        && write_load.is_none_or(|load| load <= 1.0)
         && long_readers(state).next().is_none()
         && let Some(background) = Background::new(&state.segments, state.usage, limits, settings.memory_bytes)
     {

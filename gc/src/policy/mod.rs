@@ -53,8 +53,8 @@ pub struct Decisions {
     pub is_job_postponed: bool,
     /// The active log segment must be sealed, because a small disk needs its garbage, or to sort it.
     pub seals_log: bool,
-    /// The running full or background job must stop, because the disk is short. Such a job frees no space
-    /// before its end.
+    /// The running full or background job must stop, because the disk is short: such a job frees no space
+    /// before its end. A background job also stops if a snapshot will replace the store.
     pub stops_job: bool,
     /// The rate limit of gc: a job pauses for this many seconds per second of work.
     pub pause_ratio: f64,
@@ -173,7 +173,8 @@ pub fn decide(settings: &Settings, mut state: State, previous: &Decisions) -> De
 
     let sort_rate = carried.sort_rate.update(&state);
     let is_disk_filling = limits.available_bytes <= expected_bytes;
-    let only_sorts = runs_full_job || running.is_some_and(|job| job.reason == GcReason::Background);
+    let runs_background_job = running.is_some_and(|job| job.reason == GcReason::Background);
+    let only_sorts = runs_full_job || runs_background_job;
     let sorting = if is_enabled && job.is_none() && !is_disk_filling {
         background::decide(settings, &state, &limits, &pressure, &carried.rates, sort_rate)
     } else {
@@ -185,7 +186,7 @@ pub fn decide(settings: &Settings, mut state: State, previous: &Decisions) -> De
     Decisions {
         job: job.or(sorting.job),
         is_job_postponed,
-        stops_job: is_disk_filling && only_sorts,
+        stops_job: (is_disk_filling && only_sorts) || (state.needs_snapshot && runs_background_job),
         seals_log: seals_for_space || sorting.seals_log,
         pause_ratio: sorting.pause_ratio.unwrap_or(usual_pause_ratio),
         purge_point: pins.purge_point,

@@ -40,6 +40,10 @@ pub struct State {
     pub data_bytes: u64,
     /// Sum of all writes to the log since the start of the process.
     pub written_bytes: u64,
+    /// Number of gets that are waiting for the disk at this moment.
+    pub waiting_gets: u64,
+    /// The member receives a snapshot, or waits for one. Its install will replace the store.
+    pub needs_snapshot: bool,
     /// Disk space for which an incoming snapshot waits; 0: none.
     pub snapshot_bytes: u64,
     /// The disk of this member.

@@ -37,6 +37,8 @@ fn member(available_mib: u64) -> State {
         active_garbage_bytes: 0,
         data_bytes: 0,
         written_bytes: 0,
+        waiting_gets: 0,
+        needs_snapshot: false,
         snapshot_bytes: 0,
         disk: LocalDisk {
             free_bytes: (20 + available_mib) * MIB,
@@ -103,6 +105,7 @@ fn only_short_values_beyond_the_memory_are_sorted_in_the_background() {
     assert!(!sorts(|settings, _| settings.memory_bytes = 0));
     assert!(!sorts(|settings, _| settings.is_automatic = false));
     assert!(!sorts(|_, state| state.worker.has_waiting_work = true));
+    assert!(!sorts(|_, state| state.needs_snapshot = true));
     assert!(!sorts(|_, state| {
         for stat in &mut state.segments {
             stat.mean_record_bytes = 16 << 10;
@@ -115,11 +118,13 @@ fn only_short_values_beyond_the_memory_are_sorted_in_the_background() {
     })));
 }
 
-/// Regression: a background job continued, and its copies used up the reserve of the disk.
+/// Regression: a background job continued, and its copies used up the reserve of the disk. It also sorted a
+/// store that a snapshot was replacing.
 #[test]
-fn jobs_that_only_sort_stop_on_a_short_disk() {
-    let stops = |reason, available_mib| {
+fn jobs_that_only_sort_stop_on_a_short_disk_and_for_a_snapshot() {
+    let stops = |reason, available_mib, needs_snapshot| {
         let mut state = member(available_mib);
+        state.needs_snapshot = needs_snapshot;
         state.worker.running = Some(JobReport {
             reason,
             copy_bytes: 10 * MIB,
@@ -130,8 +135,17 @@ fn jobs_that_only_sort_stop_on_a_short_disk() {
         });
         decide(&settings(), state, &Decisions::default()).stops_job
     };
-    assert!(stops(GcReason::Background, 0) && stops(GcReason::Full, 0));
-    assert!(!stops(GcReason::Background, 100) && !stops(GcReason::Garbage, 0));
+    for (reason, available_mib, needs_snapshot, expected) in [
+        (GcReason::Background, 0, false, true),
+        (GcReason::Full, 0, false, true),
+        (GcReason::Garbage, 0, false, false),
+        (GcReason::Background, 100, false, false),
+        (GcReason::Background, 100, true, true),
+        (GcReason::Garbage, 100, true, false),
+    ] {
+        let case = format!("{reason}, {available_mib} MiB, snapshot: {needs_snapshot}");
+        assert_eq!(stops(reason, available_mib, needs_snapshot), expected, "{case}");
+    }
 }
 
 #[test]
@@ -164,6 +178,28 @@ fn background_jobs_yield_to_heavy_writes() {
             expected,
             "{case}"
         );
+    }
+}
+
+/// Regression: a background job ran at full speed while gets waited for the same disk.
+#[test]
+fn background_jobs_yield_to_gets() {
+    let job = JobReport {
+        reason: GcReason::Background,
+        copy_bytes: 10 * MIB,
+        freed_bytes: 0,
+        read_bytes: 0,
+        copied_bytes: 0,
+        busy: Duration::ZERO,
+    };
+    for (waiting_gets, pause_ratio) in [(0, 0.0), (1, 3.0), (2, 32.0)] {
+        let (settings, mut state) = outgrown();
+        state.waiting_gets = waiting_gets;
+        let decisions = decide(&settings, state.clone(), &Decisions::default());
+        assert!(decisions.job.is_some(), "{waiting_gets} gets");
+        state.worker.running = Some(job);
+        let decisions = decide(&settings, state, &decisions);
+        assert_eq!(decisions.pause_ratio, pause_ratio, "{waiting_gets} gets");
     }
 }
 

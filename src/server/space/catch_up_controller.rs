@@ -1,7 +1,8 @@
 //! Chooses the rate at which lagging members receive log entries and snapshots.
 //!
-//! A transfer shares the disk and the network with the writes in progress, so its rate is [`RATE_MAX`]
-//! divided by their mean number. If the transfer delays the writes, more of them wait, and its rate falls.
+//! A transfer shares the disk and the network with the *requests in progress*: uncommitted writes, and gets
+//! that wait for the disk. Its rate is [`RATE_MAX`] divided by their mean number. If the transfer delays the
+//! requests, more of them wait, and its rate falls.
 
 use std::time::Duration;
 
@@ -14,17 +15,17 @@ use nezha_gc::rate_limiter::UNBOUNDED;
 /// limit, the latency of clients is several times higher. Half this rate did not lower it further, but left
 /// the cluster with one replica less for twice as long.
 const RATE_MIN: u64 = 64 << 20;
-/// Rate while at most one write is in progress, in bytes per second.
+/// Rate while at most one request is in progress, in bytes per second.
 const RATE_MAX: u64 = 1 << 30;
 
-/// The rate has no limit after this time without a commit: clients are idle, or the majority needs the
-/// lagging member.
+/// The rate has no limit after this time without a commit, unless clients only read: they are idle, or the
+/// majority needs the lagging member.
 const IDLE: Duration = Duration::from_secs(1);
 
-/// Weight of one sample in the moving average of the writes in progress.
+/// Weight of one sample in the moving average of the requests in progress.
 const SAMPLE_WEIGHT: f64 = 0.1;
-/// This number of writes in progress lowers the rate to [`RATE_MIN`].
-const BUSY_WRITES: u64 = RATE_MAX / RATE_MIN;
+/// This number of requests in progress lowers the rate to [`RATE_MIN`].
+const BUSY_REQUESTS: u64 = RATE_MAX / RATE_MIN;
 
 /// State of this node.
 #[derive(Debug, Clone, Copy)]
@@ -34,6 +35,8 @@ pub struct CatchUpInputs {
     pub urgent: bool,
     /// Growth of the log in bytes per second.
     pub write_rate: u64,
+    /// Number of gets that are waiting for the disk.
+    pub waiting_gets: u64,
     pub committed: Option<LogId>,
     /// The last log entry. Each uncommitted entry is a write in progress.
     pub last: Option<LogId>,
@@ -43,8 +46,8 @@ pub struct CatchUpInputs {
 pub struct CatchUpController {
     committed: Option<LogId>,
     committed_at: Option<Instant>,
-    /// Moving average of the writes in progress. It starts at [`BUSY_WRITES`] when clients begin to write.
-    writes: Option<f64>,
+    /// Moving average of the requests in progress. Each limited period starts at [`BUSY_REQUESTS`].
+    requests: Option<f64>,
 }
 
 impl CatchUpController {
@@ -54,15 +57,18 @@ impl CatchUpController {
             self.committed = inputs.committed;
             self.committed_at = Some(inputs.now);
         }
-        if inputs.urgent || self.committed_at.is_none_or(|at| inputs.now - at >= IDLE) {
-            self.writes = None;
+        let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
+        let uncommitted = index(inputs.last).saturating_sub(index(inputs.committed));
+        let commits = self.committed_at.is_some_and(|at| inputs.now - at < IDLE);
+        let only_reads = uncommitted == 0 && inputs.waiting_gets > 0;
+        if inputs.urgent || !(commits || only_reads) {
+            self.requests = None;
             UNBOUNDED
         } else {
-            let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
-            let uncommitted = index(inputs.last).saturating_sub(index(inputs.committed));
-            let writes = self.writes.get_or_insert(BUSY_WRITES as f64);
-            *writes += (uncommitted.min(BUSY_WRITES) as f64 - *writes) * SAMPLE_WEIGHT;
-            let rate = (RATE_MAX as f64 / writes.max(1.0)) as u64;
+            let sample = (uncommitted + inputs.waiting_gets).min(BUSY_REQUESTS);
+            let requests = self.requests.get_or_insert(BUSY_REQUESTS as f64);
+            *requests += (sample as f64 - *requests) * SAMPLE_WEIGHT;
+            let rate = (RATE_MAX as f64 / requests.max(1.0)) as u64;
             // At a lower rate, a member would never catch up under heavy writes.
             rate.max(2 * inputs.write_rate)
         }
@@ -88,6 +94,7 @@ mod tests {
                 now,
                 urgent: false,
                 write_rate: 1000,
+                waiting_gets: 0,
                 committed: id(7),
                 last: id(7 + uncommitted),
             };
@@ -97,6 +104,22 @@ mod tests {
             (controller.next(inputs) as f64 / RATE_MIN as f64).round() as u64
         });
         assert_eq!(factors, [1, 16, 16, 4, 1]);
+    }
+
+    /// Regression: without writes, a backup had no limit, although gets waited for the same disk.
+    #[test]
+    fn the_rate_falls_with_the_waiting_gets() {
+        let rates = [0, 16].map(|waiting_gets| {
+            CatchUpController::default().next(CatchUpInputs {
+                now: Instant::now(),
+                urgent: false,
+                write_rate: 0,
+                waiting_gets,
+                committed: None,
+                last: None,
+            })
+        });
+        assert_eq!(rates, [UNBOUNDED, RATE_MIN]);
     }
 
     /// Regression: without the exception for uncommitted entries, a cluster whose majority needed a lagging
@@ -123,6 +146,7 @@ mod tests {
                 now: start + Duration::from_millis(millis),
                 urgent,
                 write_rate: 100 << 20,
+                waiting_gets: 1,
                 committed: id(committed),
                 last: id(committed + 1),
             };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -44,6 +44,8 @@ pub struct SuperVersion {
     pub(crate) scanned_bytes: Arc<Mutex<BTreeMap<SegmentId, u64>>>,
     /// Number of batches that have added to `scanned_bytes`.
     pub(crate) scanned_batches: Arc<AtomicU64>,
+    /// Number of threads that are in a blocking read for a get.
+    pub(crate) waiting_gets: Arc<AtomicU64>,
 }
 
 impl SuperVersion {
@@ -86,12 +88,27 @@ impl SuperVersion {
     ///
     /// Errors: as [`SuperVersion::read_local`], if no other member returns the record either. Blocking.
     pub fn read(&self, entry: &IndexEntry, key: &[u8]) -> Result<Bytes, StoreError> {
-        self.read_local(entry, key).or_else(|error| {
-            let record = self.read_remote(key, error, |read| {
-                read(vec![(Bytes::copy_from_slice(key), entry.clone())]).pop()?
-            })?;
-            Ok(record.slice(record.len() - entry.value_len()..))
+        self.count_as_get(|| {
+            self.read_local(entry, key).or_else(|error| {
+                let record = self.read_remote(key, error, |read| {
+                    read(vec![(Bytes::copy_from_slice(key), entry.clone())]).pop()?
+                })?;
+                Ok(record.slice(record.len() - entry.value_len()..))
+            })
         })
+    }
+
+    /// Returns the number of gets that are waiting for their value. Background sorting yields to them.
+    pub fn waiting_gets(&self) -> u64 {
+        self.waiting_gets.load(Ordering::Relaxed)
+    }
+
+    /// Runs a blocking `read`, and counts it in [`SuperVersion::waiting_gets`].
+    pub(super) fn count_as_get<T>(&self, read: impl FnOnce() -> T) -> T {
+        self.waiting_gets.fetch_add(1, Ordering::Relaxed);
+        let result = read();
+        self.waiting_gets.fetch_sub(1, Ordering::Relaxed);
+        result
     }
 
     /// Returns the record of `key` that `fetch` takes from another member if `error` is a corruption, and

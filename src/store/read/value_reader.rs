@@ -63,10 +63,18 @@ pub struct ValueReader {
     runs: BTreeMap<SegmentId, ReadRun>,
     /// `pop` returns all rows, without waiting for more batches.
     draining: bool,
-    /// Corrupt records fail, and are not read from other members.
-    is_local: bool,
+    kind: ReadKind,
+}
+
+/// The use of the values.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ReadKind {
     /// The reads count as scanned bytes, for which gc sorts their segments.
-    is_scan: bool,
+    Scan,
+    /// The reads count as waiting gets, to which background sorting yields.
+    Gets,
+    /// Corrupt records fail, and are not read from other members.
+    Local,
 }
 
 /// A row with its verified value.
@@ -101,24 +109,22 @@ impl ValueReader {
             submitted: VecDeque::new(),
             runs: BTreeMap::new(),
             draining: false,
-            is_local: false,
-            is_scan: true,
+            kind: ReadKind::Scan,
         }
     }
 
     /// Creates a reader that reads only the files of this member.
     pub fn local(super_version: Arc<SuperVersion>) -> ValueReader {
         ValueReader {
-            is_local: true,
-            is_scan: false,
+            kind: ReadKind::Local,
             ..ValueReader::new(super_version)
         }
     }
 
     /// Creates a reader for unrelated keys, which sorting would not make adjacent.
-    pub(super) fn for_gets(super_version: Arc<SuperVersion>) -> ValueReader {
+    pub(crate) fn for_gets(super_version: Arc<SuperVersion>) -> ValueReader {
         ValueReader {
-            is_scan: false,
+            kind: ReadKind::Gets,
             ..ValueReader::new(super_version)
         }
     }
@@ -159,7 +165,11 @@ impl ValueReader {
         if self.peek().is_none() {
             return Ok(None);
         }
-        self.submitted[0].pop(&self.super_version, self.is_local)
+        let (batch, super_version) = (&mut self.submitted[0], &self.super_version);
+        match self.kind {
+            ReadKind::Gets => super_version.count_as_get(|| batch.pop(super_version, false)),
+            kind => batch.pop(super_version, kind == ReadKind::Local),
+        }
     }
 
     /// Returns the key and the index entry of the row that `pop` would return.
@@ -190,7 +200,7 @@ impl ValueReader {
             // Behind other batches, a copy of records that are in memory would only take more memory.
             batch.start(&self.super_version, self.submitted.is_empty());
             // Sorting does not speed up the read of a single row.
-            if self.is_scan && batch.slots.len() > 1 {
+            if self.kind == ReadKind::Scan && batch.slots.len() > 1 {
                 batch.count_scanned(&self.super_version);
             }
             self.current_bytes = 0;

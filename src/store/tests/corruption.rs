@@ -6,6 +6,7 @@
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use nezha_api::etcd::compare::CompareTarget;
@@ -330,6 +331,33 @@ fn a_range_read_fetches_its_corrupt_records_in_one_round_trip() {
         assert_eq!(value, (n != 4).then(|| vec![n; VALUE_BYTES].into()));
     }
     assert_eq!(Vec::from_iter(requests.try_iter()), [20]);
+}
+
+/// The request to another member is the one moment of a blocking read that a test can observe.
+#[test]
+fn only_gets_count_as_waiting_during_their_reads() {
+    let fs = CrashFs::new();
+    let node = filled(&fs);
+    let super_version = node.store.super_version();
+    let (sender, counts) = std::sync::mpsc::channel();
+    let waiting_gets = Arc::clone(&super_version.waiting_gets);
+    node.store.set_remote_records(Box::new(move |_| {
+        sender.send(waiting_gets.load(Ordering::Relaxed)).unwrap();
+        vec![None]
+    }));
+    flip(&fs, &node, &key(3));
+    let entry = node.store.index().get(&key(3)).unwrap().unwrap();
+
+    super_version.read(&entry, &key(3)).unwrap_err();
+    assert_eq!(counts.try_recv(), Ok(1), "a get");
+    for (create, expected) in [(ValueReader::for_gets as fn(_) -> _, 1), (ValueReader::new, 0)] {
+        let mut reader: ValueReader = create(Arc::clone(&super_version));
+        reader.push(key(3).into(), entry.clone());
+        reader.submit();
+        reader.pop().unwrap_err();
+        assert_eq!(counts.try_recv(), Ok(expected));
+    }
+    assert_eq!(super_version.waiting_gets(), 0);
 }
 
 /// With a result, the transaction could run the wrong branch on all members.

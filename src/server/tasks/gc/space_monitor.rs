@@ -29,6 +29,7 @@ impl GcWorker {
                 now: Instant::now(),
                 urgent: decisions.is_urgent || self.write_controller.disk().is_short(),
                 write_rate: decisions.write_rate(),
+                waiting_gets: self.store.super_version().waiting_gets(),
                 committed: self.store.log().committed(),
                 last: self.store.log().last_log_id(),
             });
@@ -198,6 +199,8 @@ impl GcWorker {
             obsolete_bytes: stats.obsolete_bytes,
             data_bytes: applied.live_bytes,
             written_bytes: self.store.disk_budget().admitted_bytes(),
+            waiting_gets: self.store.super_version().waiting_gets(),
+            needs_snapshot: self.raft.incoming_snapshot().step().is_some(),
             snapshot_bytes: self.raft.incoming_snapshot().needed_bytes(),
             disk: disk.into(),
             history: HistoryUsage {

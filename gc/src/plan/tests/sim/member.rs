@@ -216,6 +216,8 @@ impl Sim {
             active_garbage_bytes: active.bytes - active.live,
             data_bytes: self.live_bytes,
             written_bytes: member.written_bytes,
+            waiting_gets: 0,
+            needs_snapshot: false,
             snapshot_bytes: 0,
             disk: LocalDisk {
                 free_bytes: self.free_bytes(),
