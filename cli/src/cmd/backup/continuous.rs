@@ -170,7 +170,7 @@ async fn write_chains(
             listed: Cell::new(None),
             last_hash: RefCell::new(header.last_hash),
         };
-        let hashes = chain.request_hashes(source.clone());
+        let hashes = chain.request_hashes(source.for_hashes()?);
         let snapshots = chain.write_snapshots(source.clone());
         tokio::select! {
             ended = chain.write_log(source) => ended?,

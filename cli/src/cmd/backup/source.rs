@@ -18,6 +18,8 @@ pub const RETRY_DELAY: Duration = Duration::from_millis(500);
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of a call that may return the largest value. Pings detect a lost member much sooner.
 const TRANSFER_TIMEOUT: Duration = Duration::from_mins(5);
+/// Timeout of the hash of all keys: the longest time for which a member serves a call.
+const HASH_TIMEOUT: Duration = Duration::from_hours(1);
 /// Delay after which the next member is asked, too.
 const NEXT_MEMBER_DELAY: Duration = Duration::from_millis(200);
 /// Interval at which the list of members is read again.
@@ -167,6 +169,22 @@ impl BackupSource {
         };
         for endpoint in &context.endpoints {
             source.add(endpoint, None)?;
+        }
+        Ok(source)
+    }
+
+    /// Returns a source with the same members for [`MemberConnection::hash`], whose time grows with the
+    /// number of keys.
+    pub fn for_hashes(&self) -> Result<BackupSource, ClientError> {
+        let mut source = BackupSource {
+            members: Vec::new(),
+            relayed: Vec::new(),
+            next_discovery: Instant::now(),
+            ..self.clone()
+        };
+        source.options.timeout = HASH_TIMEOUT;
+        for member in &self.members {
+            source.add(&member.endpoint, member.advertised_by)?;
         }
         Ok(source)
     }
