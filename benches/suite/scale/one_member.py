@@ -72,17 +72,21 @@ class Segments(SingleStep):
     kvd_options = ["--log-segment-bytes=1MiB"]
     # Gc never sorts such long values, so the log segments stay.
     VALUE_BYTES = 64 * KIB
+    # A segment ends only after a group, which has at most one put of each client.
+    CLIENTS = 8
 
     def __init__(self, options, results, name, count):
         super().__init__(options, results, name)
         self.count = int(count)
-        self.disk_bytes = SPACE_FACTOR * self.count * MIB
+        self.disk_bytes = self.count * (MIB + self.CLIENTS * self.VALUE_BYTES)
 
     def measure(self):
         keys = 0
         while (missing := self.count - self.segments()) > 0:
             first, keys = keys, keys + missing * MIB // self.VALUE_BYTES
-            self.fill(self.members, self.VALUE_BYTES, first, keys, NO_TIMEOUT)
+            self.load(
+                self.members, "put", self.VALUE_BYTES, self.CLIENTS, NO_TIMEOUT, keys, insertstart=first
+            )
         self.wait_for_gc()
         self.phase("idle", self.idle)
         self.phase("restart after a kill", self.restart)
