@@ -33,7 +33,7 @@ pub use network::links::LinkStatus;
 pub use network::{EXIT_REFUSED, PeerIdentity, PeerServer, call_stream};
 pub use openraft::ServerState;
 pub use settings::RaftSettings;
-pub use snapshot::{ChunkWriter, IncomingSnapshot, SnapshotRefusal, SnapshotStep};
+pub use snapshot::{ChunkWriter, IncomingSnapshot, SnapshotRefusal, SnapshotStep, TransferLimits};
 pub use state_machine::Applier;
 pub use state_machine::health::stall::ApplyStall;
 pub use state_machine::health::{CORRUPT_ALARM, Health};

@@ -78,6 +78,7 @@ pub struct RaftHandle {
     pub(super) stages: Arc<WriteStages>,
     pub(super) oldest_uncommitted: OldestUncommitted,
     catch_up_limiter: CatchUpLimiter,
+    transfer_limits: TransferLimits,
     incoming_snapshot: IncomingSnapshot,
     writer: Arc<Mutex<Option<LogWriter>>>,
 }
@@ -129,7 +130,7 @@ impl RaftHandle {
             let network = NetworkFactory::new(
                 identity.clone(),
                 settings,
-                transfer_limits,
+                transfer_limits.clone(),
                 dialer,
                 purge_limit.clone(),
                 contact.clone(),
@@ -204,6 +205,7 @@ impl RaftHandle {
                 stages,
                 oldest_uncommitted: OldestUncommitted::default(),
                 catch_up_limiter,
+                transfer_limits,
                 incoming_snapshot,
                 writer: Arc::new(Mutex::new(Some(writer))),
             })
@@ -270,6 +272,11 @@ impl RaftHandle {
     /// Rate limiter of the log entries and snapshots for lagging members.
     pub fn catch_up_limiter(&self) -> &CatchUpLimiter {
         &self.catch_up_limiter
+    }
+
+    /// Returns the rate limits for one backup.
+    pub fn transfer_limits(&self) -> TransferLimits {
+        self.transfer_limits.clone()
     }
 
     /// Returns the state of the snapshot that this member needs.

@@ -1,8 +1,8 @@
 //! Limits the rate at which this node sends old log entries and snapshots to lagging members, to limit the
 //! effect on client latency.
 //!
-//! The gc worker sets the rate, because it knows the rate of writes and the free space. Without client writes
-//! there is no limit.
+//! The gc worker sets the rate, because it knows the rate of writes and the free space. Without client
+//! requests there is no limit.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

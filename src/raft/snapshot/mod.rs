@@ -59,9 +59,10 @@ impl TransferTimeouts {
     }
 }
 
-/// Timeouts and rate limits of outgoing transfers. The transfers of a node share `rate`.
+/// Timeouts and rate limits of outgoing snapshots and backups. Each transfer uses its own clone, and all
+/// clones share `rate`.
 #[derive(Debug, Clone)]
-pub(super) struct TransferLimits {
+pub struct TransferLimits {
     timeouts: TransferTimeouts,
     rate: u64,
     rate_limiter: Arc<Mutex<RateLimiter>>,
@@ -94,6 +95,13 @@ impl TransferLimits {
         let mut rate_limiter = self.rate_limiter.lock();
         rate_limiter.consume(Instant::now(), bytes, self.rate);
         rate_limiter.available_at().max(catch_up_at)
+    }
+
+    /// Counts `bytes` of a backup as sent, and returns when its next chunk may be read. A backup has half the
+    /// rate of a lagging member, because it need not overtake the writes.
+    pub fn request_for_backup(&mut self, bytes: u64) -> Instant {
+        self.catch_up_limiter.consume(bytes);
+        self.request(bytes)
     }
 }
 

@@ -175,8 +175,8 @@ pub struct Config {
     /// also the maximum log size kept for a continuous backup
     #[arg(long, value_name = "BYTES", default_value = "4GiB", value_parser = bytes_in(MIB..=u64::MAX))]
     pub lagging_log_bytes_max: u64,
-    /// Limit on the rate of all outgoing snapshots in bytes per second, 0 for none; they also yield to the
-    /// writes of clients
+    /// Limit on the rate of all outgoing snapshots and backups in bytes per second, 0 for none; they also
+    /// yield to the requests of clients
     #[arg(long, value_name = "BYTES", default_value = "0", value_parser = parse_bytes)]
     pub snapshot_bytes_per_second: u64,
     /// Interval between heartbeats of the leader

@@ -2,7 +2,7 @@
 //! Method: a relay interrupts each connection of the backup after a number of bytes. The disk is so small
 //! that the member must reject writes if it keeps the log or the snapshot of a paused backup.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nezha_jepsen::cluster::disk::LoopDisk;
 use nezha_jepsen::cluster::{Cluster, Node, block_on, retry};
@@ -55,6 +55,24 @@ async fn serve_behind_relay(cluster: &mut Cluster) -> (Target, mpsc::UnboundedRe
         }
     });
     (target, interrupted)
+}
+
+/// Regression: the limit applied only to the snapshots of Raft.
+#[test]
+fn a_backup_obeys_the_configured_rate() {
+    let mut cluster = Cluster::new(1);
+    cluster.nodes[0]
+        .extra
+        .push("--snapshot-bytes-per-second=512KiB".to_owned());
+    block_on(async {
+        serve(&mut cluster).await;
+        put_blocks(&cluster.nodes[0], 0..3).await;
+        let (target, started) = (Target::new(&cluster, "backup.nzb"), Instant::now());
+        target.run("save", 0);
+        // The pause after the first chunk of 2 MiB takes 4 s. A slow machine only adds time.
+        assert!(started.elapsed() > Duration::from_secs(3));
+        target.run("verify", 0);
+    });
 }
 
 #[test]

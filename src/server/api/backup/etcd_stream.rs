@@ -169,7 +169,7 @@ impl Export {
                 "snapshot exceeds etcd's recommended 8 GiB; prefer `kvctl backup` for backups"
             );
         }
-        let (mut remaining_bytes, mut limiter) = (bytes, transfers.raft.catch_up_limiter().clone());
+        let (mut remaining_bytes, mut limits) = (bytes, transfers.raft.transfer_limits());
         while let Some(blob) = chunks.recv().await {
             let blob = blob.map_err(|error| transfers.export_error(error))?;
             let len = blob.len() as u64;
@@ -185,8 +185,7 @@ impl Export {
             let Ok(Ok(())) = timeout(IDLE_TIMEOUT, queue.send((message.into(), permit))).await else {
                 return Err(transfers.aborted("its client has stopped reading"));
             };
-            // Half the rate of a lagging member, as for a backup.
-            let available_at = limiter.consume(2 * len).into();
+            let available_at = limits.request_for_backup(len).into();
             if available_at > Instant::now() {
                 sleep_until(available_at).await;
             }

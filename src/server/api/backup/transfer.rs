@@ -154,17 +154,17 @@ impl Transfers {
         mut chunks: mpsc::Receiver<io::Result<Bytes>>,
         mut hash: oneshot::Receiver<io::Result<Bytes>>,
     ) -> Result<ReadSnapshotResponse, CallError> {
-        let mut limiter = self.raft.catch_up_limiter().clone();
+        let mut limits = self.raft.transfer_limits();
+        let mut next_chunk_at = std::time::Instant::now();
         // The client requests this response again after a lost connection.
         let (mut last, mut last_offset) = (ReadSnapshotResponse::default(), 0);
         while let Ok(Some((offset, responder))) = timeout(IDLE_TIMEOUT, requests.recv()).await {
             if offset == last_offset + last.chunk.len() as u64 {
-                let available_at = limiter.available_at();
-                if available_at > std::time::Instant::now() {
-                    sleep_until(available_at.into()).await;
-                }
                 (last, last_offset) = (ReadSnapshotResponse::default(), offset);
                 let next = timeout(CHUNK_WAIT, async {
+                    if next_chunk_at > std::time::Instant::now() {
+                        sleep_until(next_chunk_at.into()).await;
+                    }
                     match chunks.recv().await {
                         Some(chunk) => last.chunk = chunk?,
                         None => last.state_hash = (&mut hash).await.map_err(io::Error::other)??,
@@ -177,8 +177,9 @@ impl Transfers {
                 if !last.state_hash.is_empty() {
                     return Ok(last);
                 }
-                // Half the rate of a lagging member, because a snapshot need not overtake the writes.
-                limiter.consume(2 * last.chunk.len() as u64);
+                if !last.chunk.is_empty() {
+                    next_chunk_at = limits.request_for_backup(last.chunk.len() as u64);
+                }
             }
             let wrong_offset = || errors::invalid_request("offset", "is not that of the next chunk");
             let _ = responder.send(
