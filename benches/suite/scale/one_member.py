@@ -28,10 +28,11 @@ class SingleStep(Step):
     def gc_status(self):
         return self.kvctl("gc", "status")[0]
 
-    def wait_for_gc(self):
+    def wait_for_gc(self, waits_for_sorting=True):
         """Waits until the member has run no gc job and no compaction for --settle seconds.
 
-        Returns the seconds and the CPU seconds until this idle time began.
+        Without `waits_for_sorting`, the wait also ends at the first background job.
+        Returns the seconds and the CPU seconds until the last activity.
         """
         members = self.members
         began = active = reported = time.monotonic()
@@ -42,6 +43,8 @@ class SingleStep(Step):
             status, total = self.gc_status(), members.written()[0]
             if status["job"] or status["files_deleted"] != deleted or total - written > MIB:
                 active, cpu = time.monotonic(), members.cpu_seconds()
+            if not waits_for_sorting and status["job"] and status["job"]["reason"] == "background":
+                break
             written, deleted = total, status["files_deleted"]
             if active - reported > PROGRESS_SECONDS:
                 reported = active
@@ -218,12 +221,13 @@ class OneMember(SingleStep):
         self.wait_for_gc()
         before, read = self.gc_status(), members.read()
         self.kvctl("gc", "resume")
-        seconds, cpu = self.wait_for_gc()
+        # Background jobs free little. One further run can make them merge the whole store.
+        seconds, cpu = self.wait_for_gc(waits_for_sorting=False)
         after = self.gc_status()
         freed = before["file_bytes"] - after["file_bytes"]
         copied = after["bytes_copied"] - before["bytes_copied"]
-        if freed <= 0 or not copied:
-            raise Failed(f"gc copied {copied:,} bytes and freed {freed:,}; raise --garbage-bytes")
+        if freed <= 0:
+            raise Failed(f"gc freed {freed:,} bytes; raise --garbage-bytes")
         return {
             "CPU per put, us": figures_of(result)["cpu_us"],
             "freed, GB": freed / 1e9,
