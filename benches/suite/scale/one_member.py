@@ -226,8 +226,8 @@ class OneMember(SingleStep):
         after = self.gc_status()
         freed = before["file_bytes"] - after["file_bytes"]
         copied = after["bytes_copied"] - before["bytes_copied"]
-        if freed <= 0:
-            raise Failed(f"gc freed {freed:,} bytes; raise --garbage-bytes")
+        if freed <= 0 or not copied:
+            raise Failed(f"gc copied {copied:,} bytes and freed {freed:,}; raise --garbage-bytes")
         return {
             "CPU per put, us": figures_of(result)["cpu_us"],
             "freed, GB": freed / 1e9,
