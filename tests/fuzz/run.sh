@@ -22,7 +22,7 @@ for target in "${targets[@]}"; do
     mkdir -p "$folder/corpus"
     echo "fuzzing $target for $seconds s"
     if ! (cd "$folder" && NEZHA_FUZZ_TARGET=$target "$program" corpus \
-        -max_total_time="$seconds" -max_len=8192 -timeout=60 2>log); then
+        -max_total_time="$seconds" -max_len=16384 -timeout=60 2>log); then
         tail -n 40 "$folder/log"
         echo "FAILED: to repeat an input, run: cd $folder && NEZHA_FUZZ_TARGET=$target $program FILE"
         exit 1

@@ -97,13 +97,17 @@ pub enum Error {
         reason: DecodeError,
     },
     /// A segment has a format version that this build does not support.
-    #[error("{} has format version {found}, this build supports version {supported}", path.display())]
+    #[error(
+        "{} has format version {found}, this build supports versions {} to {supported}",
+        path.display(),
+        crate::format::UNPREPARED_VERSION
+    )]
     UnknownVersion {
         /// The file.
         path: PathBuf,
         /// Version of the file.
         found: u32,
-        /// Version that this build reads and writes.
+        /// Highest version that this build reads and writes.
         supported: u32,
     },
     /// A segment file is missing although its entries are not purged.

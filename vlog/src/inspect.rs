@@ -28,7 +28,7 @@ pub enum Item {
     Segment {
         /// Id of the segment.
         segment: SegmentId,
-        /// Length of the file in bytes.
+        /// Length of the file in bytes, without prepared zeros.
         bytes: u64,
         /// The previous segment, according to the header.
         previous: Option<SegmentId>,
@@ -99,7 +99,7 @@ pub struct InspectReport {
     pub frames: u64,
     /// Number of value records.
     pub records: u64,
-    /// Length of all files in bytes.
+    /// Length of all files in bytes, without prepared zeros.
     pub bytes: u64,
     /// Number of corruptions.
     pub corruptions: u64,
@@ -139,7 +139,12 @@ pub fn walk(fs: &dyn Fs, dir: &Path, visit: &mut dyn FnMut(Item)) -> Result<Insp
             .filter(|_| is_newest);
         let path = segment_path(dir, id);
         let file = fs.open(&path).map_err(Error::io("open", &path))?;
-        let len = file.len().map_err(Error::io("read", &path))?;
+        let len = if is_newest {
+            recover::used_len(file.as_ref(), id)
+        } else {
+            file.len()
+        };
+        let len = len.map_err(Error::io("read", &path))?;
         inspector.segment(file, id, len, is_newest, recovered)?;
     }
     Ok(InspectReport {
@@ -222,7 +227,7 @@ impl Inspector<'_> {
             Ok(header) => header,
             Err(reason) => {
                 if let Ok(found) = SegmentHeader::decode_version(&bytes)
-                    && found != VERSION
+                    && !SegmentHeader::is_supported(found)
                 {
                     return Err(Error::UnknownVersion {
                         path,

@@ -25,8 +25,11 @@ pub struct Options {
     pub idle_wait: Duration,
     /// Groups of at least this length are written with direct I/O: copying a large value into the page cache
     /// costs more CPU than everything else. For shorter groups the additional wait for the disk costs more.
-    /// Bytes, default 256 KiB, at least 1.
+    /// Does not apply to a group that starts in prepared blocks. Bytes, default 256 KiB, at least 1.
     pub uncached_group_bytes: u64,
+    /// Minimum number of groups from which the writer decides whether it writes zeros ahead of the next ones:
+    /// see [`crate::Log::allow_preparation`]. Groups, default 16.
+    pub preparation_sample_groups: u64,
     /// Limit of the cached offset tables of sealed segments. Bytes, default 32 MiB, 0 to 4 GiB.
     pub table_bytes: u64,
     /// Limit of the [`crate::Log::file_cache`]. Files, default 512, 4 to 65536.
@@ -42,6 +45,7 @@ impl Default for Options {
             group_wait: Duration::from_millis(1),
             idle_wait: Duration::from_millis(100),
             uncached_group_bytes: 256 << 10,
+            preparation_sample_groups: 16,
             table_bytes: 32 << 20,
             open_files: 512,
         }
@@ -76,6 +80,12 @@ impl Options {
     /// Sets `idle_wait`.
     pub fn with_idle_wait(mut self, wait: Duration) -> Options {
         self.idle_wait = wait;
+        self
+    }
+
+    /// Sets `preparation_sample_groups`.
+    pub fn with_preparation_sample_groups(mut self, groups: u64) -> Options {
+        self.preparation_sample_groups = groups;
         self
     }
 

@@ -15,6 +15,12 @@ const NAMES: &[&str] = &[
     "skip-crc",
     // Recovery truncates a corrupt last group like an unfinished write.
     "corrupt-as-torn",
+    // Recovery counts the zeros at the end of a prepared segment as a write.
+    "prepared-length-trusted",
+    // The writer prepares a segment without changing its format version.
+    "zeros-without-version",
+    // A sealed segment keeps its prepared zeros after the footer.
+    "seal-keeps-zeros",
     // Gc relocates a key even if a client has overwritten it.
     "relocate-without-compare",
     // The index is not flushed between relocating keys and deleting files.

@@ -26,6 +26,7 @@ use super::types::errors::stop_unsupported;
 use super::types::{Entry, LogId, NodeId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::metrics::APPLY_SECONDS;
 use nezha_store::index::IndexError;
+use nezha_store::index::feature_level;
 use nezha_store::{ApplyContext, ApplyResult, FatalCause, Store, command};
 use nezha_vlog::Payload;
 use recent_writes::RecentWrites;
@@ -233,7 +234,11 @@ async fn apply_batch(
             machine.recent_writes.insert(tag, user_id, result);
         }
     }
-    machine.recent_writes.advance(&store.index().state());
+    let state = store.index().state();
+    machine.recent_writes.advance(&state);
+    if state.feature_level >= feature_level::PREPARED_SEGMENTS {
+        store.log().allow_preparation();
+    }
     for (responder, result) in responders.into_iter().zip(results) {
         if let Some(responder) = responder {
             responder.send(result);

@@ -21,8 +21,10 @@ pub const FIRST: u32 = 3;
 pub const V0_3: u32 = 4;
 /// Commands may have a `WriteTag`, and all members can resolve the outcome of a write.
 pub const WRITE_IDS: u32 = 5;
+/// Members may prepare their log segments, which version 0.3 cannot open.
+pub const PREPARED_SEGMENTS: u32 = 6;
 /// Highest level that this build can apply.
-const LEVEL_MAX: u32 = WRITE_IDS;
+const LEVEL_MAX: u32 = PREPARED_SEGMENTS;
 
 /// Data needs a newer build.
 #[derive(Debug, thiserror::Error)]
@@ -38,7 +40,10 @@ pub struct UnsupportedLevel {
 
 /// Returns the highest level that this build supports.
 pub fn supported() -> u32 {
-    LEVEL_MAX + u32::from(has_next_level()) - u32::from(has_previous_level())
+    if lacks_write_ids() {
+        return V0_3;
+    }
+    LEVEL_MAX + u32::from(has_next_level())
 }
 
 /// Checks that this build supports the level that `what` needs.
@@ -91,9 +96,8 @@ fn has_next_level() -> bool {
     cfg!(feature = "testing") && *IS_SET
 }
 
-/// Whether this is a test build that lacks the highest level. Needs the feature `testing`.
-fn has_previous_level() -> bool {
-    static IS_SET: LazyLock<bool> =
-        LazyLock::new(|| std::env::var_os("NEZHA_PREVIOUS_FEATURE_LEVEL").is_some());
+/// Whether this is a test build that lacks [`WRITE_IDS`]. Needs the feature `testing`.
+fn lacks_write_ids() -> bool {
+    static IS_SET: LazyLock<bool> = LazyLock::new(|| std::env::var_os("NEZHA_WITHOUT_WRITE_IDS").is_some());
     cfg!(feature = "testing") && *IS_SET
 }

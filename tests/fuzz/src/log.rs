@@ -21,8 +21,8 @@ pub const TARGET: Target = Target {
 };
 
 const DIR: &str = "/log";
-/// The smallest allowed length at which a segment is sealed.
-const SEGMENT_BYTES: usize = 4 << 10;
+/// The smallest length of a segment at which the writer prepares a block.
+const SEGMENT_BYTES: usize = (4 << 10) + 1;
 /// Offset of the lowest byte of the id in the header of a segment.
 const ID_OFFSET: usize = 16;
 
@@ -85,8 +85,11 @@ fn store_and_inspect(fs: &CrashFs, mut files: BTreeMap<SegmentId, Vec<u8>>) -> O
 }
 
 fn open(fs: &CrashFs) -> Result<(Log, Writer), Error> {
-    let options = Options::default().with_segment_bytes(SEGMENT_BYTES as u64);
+    let options = Options::default()
+        .with_segment_bytes(SEGMENT_BYTES as u64)
+        .with_preparation_sample_groups(1);
     let (log, writer, _) = Log::open(Arc::new(fs.clone()), Path::new(DIR), options)?;
+    log.allow_preparation();
     Ok((log, writer))
 }
 
@@ -155,7 +158,8 @@ fn entry(term: u64, index: u64, payload: Payload) -> Entry {
     }
 }
 
-/// Returns the log after each of several writes. They contain all kinds of frames, and seal a segment.
+/// Returns the log after each of several writes. They contain all kinds of frames, and prepare and seal a
+/// segment.
 fn seeds() -> Vec<Vec<u8>> {
     let fs = CrashFs::new();
     let (log, mut writer) = open(&fs).expect("a new log opens");
@@ -174,6 +178,7 @@ fn seeds() -> Vec<Vec<u8>> {
         node: 1,
         committed: true,
     };
+    save(log.save_committed(None));
     save(append(&[
         entry(1, 1, Payload::Membership("members".into())),
         command(1, 2, Command::put(b"key", b"value")),

@@ -260,7 +260,7 @@ fn another_user_cannot_read_a_response() {
 fn a_write_is_not_repeated_below_the_feature_level() {
     let mut cluster = Cluster::new(3).steady();
     cluster.nodes[2].program = planted_kvd();
-    cluster.nodes[2].env = vec![("NEZHA_PREVIOUS_FEATURE_LEVEL".into(), "1".into())];
+    cluster.nodes[2].env = vec![("NEZHA_WITHOUT_WRITE_IDS".into(), "1".into())];
     let mut cluster = cluster.start_and_serve();
     block_on(async {
         let leader = cluster.leader().await;

@@ -4,10 +4,14 @@
 //! A segment file `<id as 16 hex digits>.log` is a header, then groups, and at the end a
 //! footer once the segment is sealed.
 //!
+//! A **prepared segment** may have zeros after its last group, until it is sealed. Each segment starts with
+//! version 4, and the writer changes this to 5 before it writes the first zeros. Closing the log removes the
+//! zeros, and restores version 4. The versions have no other difference.
+//!
 //! **Segment header**, 160 bytes. The first 16 bytes keep their meaning in every version.
 //! ```text
 //!   0   8  magic "NEZHALOG"
-//!   8   4  format version, 4
+//!   8   4  format version: 4, or 5 for a prepared segment
 //!  12   4  crc32 of bytes 0..12
 //!  16   8  segment id
 //!  24   8  id of the segment before it, 0 if it is the first
@@ -112,8 +116,10 @@ pub use segment_header::SegmentHeader;
 
 use crate::ids::SegmentId;
 
-/// Format version that this build reads and writes.
-pub const VERSION: u32 = 4;
+/// Highest format version that this build reads and writes: that of prepared segments.
+pub const VERSION: u32 = 5;
+/// Format version of all other segments.
+pub const UNPREPARED_VERSION: u32 = 4;
 /// Magic number at the start of a segment.
 pub const SEGMENT_MAGIC: [u8; 8] = *b"NEZHALOG";
 /// Magic number at the start of a group.

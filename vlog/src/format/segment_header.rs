@@ -3,7 +3,7 @@
 use bytes::BufMut;
 
 use super::fields::{Fields, check_crc, expect_equal, forbid, put_hard_state};
-use super::{SEGMENT_HEADER_LEN, SEGMENT_MAGIC, VERSION};
+use super::{SEGMENT_HEADER_LEN, SEGMENT_MAGIC, UNPREPARED_VERSION, VERSION};
 use crate::error::DecodeError;
 use crate::ids::SegmentId;
 use crate::log::hard_state::HardState;
@@ -22,12 +22,30 @@ pub struct SegmentHeader {
 }
 
 impl SegmentHeader {
-    /// Encodes the header.
+    /// Offset of the format version in the header, in bytes.
+    pub(crate) const VERSION_OFFSET: u64 = SEGMENT_MAGIC.len() as u64;
+
+    /// Returns the eight bytes at [`Self::VERSION_OFFSET`] that change the version of a segment.
+    ///
+    /// The checksum of the whole header stays valid, because the CRC-32 of any bytes together with their own
+    /// CRC-32 is a constant.
+    pub(crate) fn version_bytes(version: u32) -> Vec<u8> {
+        encode_version(version).split_off(SEGMENT_MAGIC.len())
+    }
+
+    /// Whether this build can read segments with this format version.
+    pub(crate) fn is_supported(version: u32) -> bool {
+        (UNPREPARED_VERSION..=VERSION).contains(&version)
+    }
+
+    /// Whether `bytes` start with the valid header of the prepared segment `segment`.
+    pub(crate) fn is_prepared(bytes: &[u8], segment: SegmentId) -> bool {
+        Self::decode_version(bytes) == Ok(VERSION) && Self::decode(bytes, segment).is_ok()
+    }
+
+    /// Encodes the header of a segment that is not prepared.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(SEGMENT_HEADER_LEN as usize);
-        out.put_slice(&SEGMENT_MAGIC);
-        out.put_u32_le(VERSION);
-        out.put_u32_le(crc32fast::hash(&out));
+        let mut out = encode_version(UNPREPARED_VERSION);
         out.put_u64_le(self.segment.get());
         out.put_u64_le(self.previous.map_or(0, SegmentId::get));
         put_hard_state(&mut out, &self.hard_state);
@@ -59,11 +77,8 @@ impl SegmentHeader {
             got: bytes.len() as u64,
         };
         let covered = bytes.get(..needed as usize - 4).ok_or(short)?;
-        expect_equal(
-            "format version",
-            VERSION.into(),
-            SegmentHeader::decode_version(bytes)?.into(),
-        )?;
+        let version = SegmentHeader::decode_version(bytes)?;
+        forbid("format version", version, !SegmentHeader::is_supported(version))?;
         let mut fields = Fields::new(bytes.get(16..).unwrap_or_default());
         let own = fields.u64()?;
         let previous = fields.u64()?;
@@ -80,4 +95,12 @@ impl SegmentHeader {
             salt,
         })
     }
+}
+
+/// Encodes the start of a header: the magic number, the format version, and their checksum.
+fn encode_version(version: u32) -> Vec<u8> {
+    let mut out = SEGMENT_MAGIC.to_vec();
+    out.put_u32_le(version);
+    out.put_u32_le(crc32fast::hash(&out));
+    out
 }

@@ -22,8 +22,8 @@ const READ_BYTES: u64 = 512 << 10;
 /// Writes one file with direct I/O.
 ///
 /// Complete blocks are copied to an aligned buffer and written directly. The bytes before the first and after
-/// the last complete block go through the page cache. So the length of the file stays exact, and in an
-/// append-only file no block is written in both ways.
+/// the last complete block go through the page cache. So the length of the file stays exact, and an append
+/// never writes a cached block directly.
 #[derive(Debug, Default)]
 pub(super) struct DirectIo(Mutex<Option<DirectFile>>);
 

@@ -111,6 +111,14 @@ pub fn sync_parent(fs: &dyn Fs, path: &Path) -> io::Result<()> {
     }
 }
 
+/// Whether a write has failed because of a full disk or a quota.
+pub(crate) fn is_out_of_space(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded
+    )
+}
+
 /// An open file. Every read and write states its offset.
 pub trait File: fmt::Debug + Send + Sync {
     /// Writes the concatenation of `bufs` at `offset`. After an error, any part of it may be written.
@@ -134,11 +142,14 @@ pub trait File: fmt::Debug + Send + Sync {
         self.read_vec_at(len, offset)
     }
     /// Allocates disk space for `len` bytes from `offset` on, without changing the length of the file. A
-    /// later sync then writes the data only, not the metadata of new blocks. A hint: if there is no space,
-    /// the write returns the error.
+    /// later sync then allocates no blocks. A hint: if there is no space, the write returns the error.
     fn preallocate(&self, _offset: u64, _len: u64) {}
     /// Frees preallocated space beyond the end of the file.
     fn release_preallocated(&self) {}
+    /// Whether the file system allocates new blocks for each overwrite.
+    fn is_copy_on_write(&self) -> bool {
+        false
+    }
     /// Makes the content and the length of the file durable. After an error, writes since the last successful
     /// sync may be lost, even if a later sync succeeds.
     fn sync_data(&self) -> io::Result<()>;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate, fstatvfs, statvfs};
+use rustix::fs::{Advice, FallocateFlags, fadvise, fallocate, fstatfs, fstatvfs, statvfs};
 
 use super::direct_io::{DirectIo, DirectReader};
 use super::{DiskSpace, File, Fs};
@@ -224,6 +224,13 @@ impl File for OsFile {
         if let Ok(len) = self.len() {
             let _ = self.set_len(len);
         }
+    }
+
+    fn is_copy_on_write(&self) -> bool {
+        const BTRFS: u32 = 0x9123_683e;
+        const BCACHEFS: u32 = 0xca45_1a4e;
+        const ZFS: u32 = 0x2fc1_2fc1;
+        fstatfs(&self.file).is_ok_and(|stat| matches!(stat.f_type as u32, BTRFS | BCACHEFS | ZFS))
     }
 
     fn sync_data(&self) -> io::Result<()> {

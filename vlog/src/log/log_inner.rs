@@ -1,6 +1,6 @@
 //! State shared by the log's handles and its writer.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::Instant;
 
@@ -32,6 +32,7 @@ pub(crate) struct LogInner {
     /// Notified when the writer may have to write a group, and when the log is closed.
     writer_wakeup: Condvar,
     durable_seq: AtomicU64,
+    is_preparation_allowed: AtomicBool,
     pub(crate) files: SegmentFiles,
     pub(crate) options: Options,
 }
@@ -42,6 +43,7 @@ impl LogInner {
             state: Mutex::new(state),
             writer_wakeup: Condvar::new(),
             durable_seq: AtomicU64::new(0),
+            is_preparation_allowed: AtomicBool::new(false),
             files,
             options,
         }
@@ -76,6 +78,14 @@ impl LogInner {
 
     pub(crate) fn set_durable_seq(&self, seq: Seq) {
         self.durable_seq.fetch_max(seq, Ordering::Release);
+    }
+
+    pub(crate) fn allow_preparation(&self) {
+        self.is_preparation_allowed.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_preparation_allowed(&self) -> bool {
+        self.is_preparation_allowed.load(Ordering::Relaxed)
     }
 
     /// Blocks until a sync is requested, and then, for `group_wait` at most, until the group is large enough.

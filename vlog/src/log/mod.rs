@@ -122,6 +122,12 @@ impl Log {
         self.shared.submit(|state| state.rotate(bytes_min, callback))
     }
 
+    /// Allows the writer to write zeros ahead of small groups, which makes their syncs faster. Such a
+    /// *prepared* segment has a [format version](crate::format) that Nezha 0.3 cannot open.
+    pub fn allow_preparation(&self) {
+        self.shared.allow_preparation();
+    }
+
     /// Deletes sealed segments, oldest first. Skips segments that do not exist.
     ///
     /// The caller guarantees that no durable index refers to them, and that no reader still holds a

@@ -11,7 +11,7 @@ use crate::log::log_id_list::LogIdList;
 pub struct SegmentInfo {
     /// Id of the segment.
     pub id: SegmentId,
-    /// Length of the file in bytes.
+    /// Length of the file in bytes, without prepared zeros.
     pub bytes: u64,
     /// Index of the first entry that was live when the segment was sealed.
     pub first: Option<u64>,

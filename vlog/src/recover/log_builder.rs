@@ -76,7 +76,7 @@ impl LogBuilder {
         id: SegmentId,
     ) -> Result<Result<SegmentHeader, DecodeError>, Error> {
         match SegmentHeader::decode_version(bytes) {
-            Ok(found) if found != VERSION => Err(Error::UnknownVersion {
+            Ok(found) if !SegmentHeader::is_supported(found) => Err(Error::UnknownVersion {
                 path: segment_path(&self.dir, id),
                 found,
                 supported: VERSION,

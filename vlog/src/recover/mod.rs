@@ -7,6 +7,10 @@
 //! unfinished write, and that is in the newest segment. Recovery truncates nothing but this write, and only
 //! if it is unfinished (I9): the file ends within it, or one of its sectors is lost, and contains only zeros.
 //!
+//! The length of a [prepared](crate::format) segment says nothing about its writes. So this file *ends* after
+//! its last byte that is not zero, and recovery removes the zeros without a report. The last byte of each
+//! group and footer has several set bits, so a flipped bit cannot make it look unfinished.
+//!
 //! | Case | Found | Result |
 //! |---|---|---|
 //! | `NewLog` | no segment | creates segment 1 |
@@ -15,7 +19,7 @@
 //! | `NewSegmentTorn` | the newest file is not longer than a header, and has no valid one | writes its header |
 //! | `SealedWithoutSuccessor` | the newest segment ends with the footer that matches its groups | creates the next segment |
 //! | `FooterTorn` | after the last group, the start of a footer that is not valid | truncates |
-//! | `ZeroTail` | after the last group, only zeros | truncates |
+//! | `ZeroTail` | after the last group of a segment that is not prepared, only zeros | truncates |
 //! | `GroupHeaderTorn` | after the last group, a group header with a lost sector, and no valid group after it | truncates |
 //! | `GroupTruncated` | the last group is longer than the rest of the file | truncates |
 //! | `GroupTorn` | the last group is invalid, and a sector of it is lost | truncates |
@@ -28,11 +32,12 @@
 //! | `FooterCorrupt` | a segment that is not the newest does not end with a valid footer | error |
 //! | `Inconsistent` | valid bytes that contradict earlier ones | error |
 //! | `MissingSegment` | a segment is missing, and not all its entries are purged | error |
-//! | `UnknownVersion` | a segment has another format version | error |
+//! | `UnknownVersion` | a segment has an unknown format version | error |
 //! | `UnexpectedFile` | a file is not a segment | error |
 //!
 //! A crash is not the only possible cause of a shorter file or of a sector with zeros: a disk can also
-//! confirm a sync too early. So the caller has to report [`RecoveryReport::truncated`] to the operator.
+//! confirm a sync too early. So the caller has to report [`RecoveryReport::truncated`] to the operator. In a
+//! prepared segment, a group that is lost completely leaves nothing to report.
 //!
 //! If another group follows a group, recovery knows that the first one was durable. So the writer adds a
 //! group when the log becomes idle. Recovery verifies all checksums of the last group, and of the last group
@@ -63,6 +68,7 @@ use newest_segment::NewestSegment;
 
 pub use intact_log::IntactLog;
 pub use newest_segment::TruncatedTail;
+pub(crate) use newest_segment::used_len;
 
 /// What recovery found and did.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,5 +1,6 @@
 //! Recovers the newest segment, the only one that a crash can leave incomplete.
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -43,7 +44,7 @@ pub(super) struct NewestSegmentScan<'a> {
     pub(super) log: &'a LogBuilder,
     pub(super) file: Arc<dyn File>,
     pub(super) id: SegmentId,
-    /// Length of the file in bytes.
+    /// The result of [`used_len`].
     pub(super) len: u64,
     pub(super) content: SegmentContent,
 }
@@ -62,6 +63,24 @@ enum Scanned<'a> {
     /// The file has no valid header, and nothing after it.
     NoHeader,
     Valid(Box<NewestSegmentScan<'a>>, ValidEnd),
+}
+
+/// Returns the length of the newest segment in bytes, without the zeros at its end if it is prepared.
+pub(crate) fn used_len(file: &dyn File, id: SegmentId) -> io::Result<u64> {
+    let mut len = file.len()?;
+    let header = file.read_vec_at(len.min(SEGMENT_HEADER_LEN) as usize, 0)?;
+    if !SegmentHeader::is_prepared(&header, id) || planted!("prepared-length-trusted") {
+        return Ok(len);
+    }
+    while len > SEGMENT_HEADER_LEN {
+        let start = len.saturating_sub(CHUNK_LEN).max(SEGMENT_HEADER_LEN);
+        let chunk = file.read_vec_at((len - start) as usize, start)?;
+        if let Some(last) = chunk.iter().rposition(|&byte| byte != 0) {
+            return Ok(start + last as u64 + 1);
+        }
+        len = start;
+    }
+    Ok(len)
 }
 
 fn scan(log: &mut LogBuilder, file: Arc<dyn File>, id: SegmentId, len: u64) -> Result<Scanned<'_>, Error> {
@@ -97,7 +116,7 @@ fn scan(log: &mut LogBuilder, file: Arc<dyn File>, id: SegmentId, len: u64) -> R
 pub(super) fn recover(fs: &dyn Fs, log: &mut LogBuilder, id: SegmentId) -> Result<NewestSegment, Error> {
     let path = segment_path(&log.dir, id);
     let file = fs.open_write(&path).map_err(Error::io("open", &path))?;
-    let len = file.len().map_err(Error::io("read", &path))?;
+    let len = used_len(file.as_ref(), id).map_err(Error::io("read", &path))?;
     let (scan, end) = match scan(log, file.clone(), id, len)? {
         Scanned::NoHeader => return rewrite_header(fs, log, file, id, len),
         Scanned::Valid(scan, end) => (scan, end),
@@ -125,7 +144,9 @@ pub(super) fn dry_run(
 ) -> Result<NewestSegment, Error> {
     let path = segment_path(&log.dir, id);
     let file = fs.open(&path).map_err(Error::io("open", &path))?;
-    let len = file.len().map_err(Error::io("read", &path))?.min(len_max);
+    let len = used_len(file.as_ref(), id)
+        .map_err(Error::io("read", &path))?
+        .min(len_max);
     Ok(match scan(log, file.clone(), id, len)? {
         Scanned::NoHeader => NewestSegment {
             end: len,
@@ -308,14 +329,14 @@ impl NewestSegmentScan<'_> {
         Ok(())
     }
 
-    /// Truncates the invalid end of the segment, and makes the rest durable.
+    /// Truncates the invalid end of the segment and its prepared zeros, and makes the rest durable.
     fn truncate_and_sync(&self, end: &ValidEnd) -> Result<(), Error> {
         let path = segment_path(&self.log.dir, self.id);
         let len = match end.case {
             RecoveryCase::SealedWithoutSuccessor => self.len,
             _ => end.offset,
         };
-        if len < self.len {
+        if len < self.file.len().map_err(Error::io("read", &path))? {
             self.file.set_len(len).map_err(Error::io("truncate", &path))?;
         }
         // After an earlier failed sync, these pages may be marked clean although the disk does not have them.

@@ -3,7 +3,8 @@
 //! A kill or a power cut leaves the last write in one of these states: the file ends within it, or sectors of
 //! it are lost. Lost sectors contain zeros, because each segment is a new file. Everything else is
 //! corruption, and the bytes may belong to an acknowledged write. One kind of corruption is not detected: if
-//! the only set bit of a sector flips, the sector looks lost.
+//! the only set bit of a sector flips, the sector looks lost. `docs/operating/integrity.md` lists the further
+//! cases in a prepared segment.
 
 use super::log_builder::recovery_failed;
 use super::newest_segment::{CHUNK_LEN, NewestSegmentScan};

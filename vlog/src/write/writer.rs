@@ -1,12 +1,12 @@
 //! The writer of the log: group commit and segment rotation.
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::error::Error;
 use crate::format::{FrameHeader, SEGMENT_HEADER_LEN, SegmentHeader, segment_path};
-use crate::fs::{File, Preallocation};
+use crate::fs::{File, Preallocation, is_out_of_space};
 use crate::ids::{SegmentId, Seq};
 use crate::log::entry_cache::FrameRef;
 use crate::log::log_inner::{LogInner, Wakeup};
@@ -15,6 +15,7 @@ use crate::log::segment_content::SegmentContent;
 use crate::log::segment_files::{Action, OffsetTable, create_segment};
 use crate::options::Options;
 use crate::write::group_builder::GroupBuilder;
+use crate::write::preparation::{self, Preparation};
 use crate::write::space_wait::SpaceWait;
 use crate::write::write_queue::{LogWrite, Submission, run_callbacks};
 
@@ -31,6 +32,7 @@ pub struct Writer {
     /// End of the last durable group, in bytes from the segment start.
     end: u64,
     preallocation: Preallocation,
+    preparation: Preparation,
     /// A group that could not be written for lack of space.
     postponed: Option<Vec<Submission>>,
     space_wait: SpaceWait,
@@ -69,6 +71,7 @@ impl Writer {
             salt,
             end,
             preallocation: Preallocation::default(),
+            preparation: Preparation::default(),
             postponed: None,
             space_wait: SpaceWait::default(),
         }
@@ -135,7 +138,7 @@ impl Writer {
     ///
     /// Calls `on_durable` after the callbacks of each group, with the time from the start of the write to the
     /// last callback.
-    /// Errors: as `step`. Blocking: until the log is closed.
+    /// Errors: as `step`; `Io`. Blocking: until the log is closed.
     pub fn run(mut self, mut on_durable: impl FnMut(Seq, Duration)) -> Result<(), Error> {
         loop {
             let wakeup = match self.postponed {
@@ -150,10 +153,16 @@ impl Writer {
             let started = Instant::now();
             match self.write_next_group(wakeup != Wakeup::Group)? {
                 Some(seq) => on_durable(seq, started.elapsed()),
-                None if wakeup == Wakeup::Closed => return Ok(()),
+                None if wakeup == Wakeup::Closed && self.postponed.is_none() => return self.finish(),
                 None => {}
             }
         }
+    }
+
+    /// Removes the prepared zeros after the last group of a closed log.
+    fn finish(self) -> Result<(), Error> {
+        let path = segment_path(&self.shared.files.dir, self.segment);
+        preparation::undo(self.file.as_ref(), self.end).map_err(Error::io("truncate", &path))
     }
 
     /// Writes and syncs `group`, and updates the log's state.
@@ -169,15 +178,10 @@ impl Writer {
             return Ok(());
         }
         let (slices, end) = builder.finish();
-        let uncached = end - self.end >= self.shared.options.uncached_group_bytes;
-        let planned_end = self.shared.options.segment_bytes;
-        self.preallocation.extend_to(self.file.as_ref(), end, planned_end);
-        let result = if uncached {
-            self.file.write_all_uncached_at(&slices, self.end)
-        } else {
-            self.file.write_all_vectored_at(&slices, self.end)
-        };
-        result.map_err(|e| self.write_error(Action::Write("write"), &e))?;
+        let entries = frames.iter().filter(|frame| frame.header.kind.is_entry()).count();
+        self.preparation.record_group(entries as u64, end - self.end);
+        self.write_slices(slices, end)
+            .map_err(|e| self.write_error(Action::Write("write"), &e))?;
         // Crash here: the group is torn or missing; recovery truncates it. No client has received a
         // response. (I2)
         planted!("ack-before-fsync" => run_callbacks(group, || Ok(())));
@@ -188,6 +192,22 @@ impl Writer {
         self.end = end;
         self.publish(&frames, end);
         Ok(())
+    }
+
+    /// Writes an encoded group that ends at `end`, and prepares blocks for the next groups.
+    fn write_slices(&mut self, mut slices: Vec<IoSlice<'_>>, end: u64) -> io::Result<()> {
+        let options = &self.shared.options;
+        let file = self.file.as_ref();
+        self.preallocation.extend_to(file, end, options.segment_bytes);
+        // Readahead can load prepared blocks into the page cache. It could race with a direct write, and
+        // leave stale zeros there.
+        if end - self.end >= options.uncached_group_bytes && !self.preparation.covers(self.end) {
+            file.write_all_uncached_at(&slices, self.end)?;
+        } else {
+            slices.push(self.preparation.padding(end));
+            file.write_all_vectored_at(&slices, self.end)?;
+        }
+        self.preparation.extend(&self.shared, file, end)
     }
 
     /// Adds the durable frames to the log's state.
@@ -229,6 +249,13 @@ impl Writer {
         self.file
             .write_all_at(&bytes, self.end)
             .map_err(|e| self.write_error(Action::Write("write footer of"), &e))?;
+        let sealed_len = self.end + bytes.len() as u64;
+        if self.preparation.covers(sealed_len) && !planted!("seal-keeps-zeros") {
+            // Readers find the footer at the end of the file.
+            self.file
+                .set_len(sealed_len)
+                .map_err(|e| self.write_error(Action::Write("truncate"), &e))?;
+        }
         self.file
             .sync_data()
             .map_err(|e| self.write_error(Action::Sync("sync footer of"), &e))?;
@@ -252,7 +279,7 @@ impl Writer {
         };
         files.cache_offset_table(self.segment, Arc::new(table));
         let mut state = self.shared.state();
-        let sealed = state.active.info(self.end + bytes.len() as u64, true);
+        let sealed = state.active.info(sealed_len, true);
         state.sealed.insert(self.segment, sealed);
         self.salt = header.salt;
         state.active = SegmentContent::new(header);
@@ -260,6 +287,7 @@ impl Writer {
         drop(state);
         self.file = file;
         self.preallocation = Preallocation::default();
+        self.preparation = Preparation::default();
         self.segment = next;
         self.end = SEGMENT_HEADER_LEN;
         Ok(())
@@ -275,8 +303,7 @@ impl Writer {
             kind: error.kind(),
             reason: format!("cannot {} {}: {error}", action.verb(), path.display()),
         };
-        let no_space = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
-        if no_space.contains(&error.kind()) && matches!(action, Action::Write(_)) {
+        if is_out_of_space(error) && matches!(action, Action::Write(_)) {
             GroupError::NoSpace(poison)
         } else {
             GroupError::Fatal(poison)

@@ -116,4 +116,19 @@ mod planted {
     fn corrupt_as_torn_is_caught() {
         is_caught("corrupt-as-torn");
     }
+
+    #[test]
+    fn prepared_length_trusted_is_caught() {
+        is_caught("prepared-length-trusted");
+    }
+
+    #[test]
+    fn zeros_without_version_is_caught() {
+        is_caught("zeros-without-version");
+    }
+
+    #[test]
+    fn seal_keeps_zeros_is_caught() {
+        is_caught("seal-keeps-zeros");
+    }
 }

@@ -15,6 +15,7 @@ mod golden;
 mod group_commit;
 mod harness;
 mod lost_sectors;
+mod prepared;
 mod random_bytes;
 
 use nezha_vlog::{Command, Entry, LogId, Payload};

@@ -126,7 +126,7 @@ impl MaintenanceHandler {
         if let Some(bytes) = written_bytes() {
             metrics.counter(
                 "nezha_disk_written_bytes_total",
-                "Bytes that this member has written to disk: log, gc, index and snapshots.",
+                "Bytes that this member has written to disk: log with its zeros, gc, index and snapshots.",
                 bytes,
             );
         }

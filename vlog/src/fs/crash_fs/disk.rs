@@ -89,6 +89,13 @@ pub(super) struct Disk {
     pub(super) capacity: Option<u64>,
 }
 
+/// Returns how many of its `len` bytes at `offset` a failed write has written: the first half, but no part of
+/// a single aligned word. The kernel interrupts a copy only at the end of a page of its source or its target.
+pub(super) fn partial_len(offset: u64, len: usize) -> usize {
+    let is_word = len == 8 && offset.is_multiple_of(8);
+    if is_word { 0 } else { len / 2 }
+}
+
 /// Calls the hook of a sync. The disk stays unlocked, because the hook may block.
 pub(super) fn before_sync(disk: &std::sync::Mutex<Disk>) {
     if let Some(hook) = disk.lock().ok().and_then(|disk| disk.before_sync) {

@@ -438,8 +438,11 @@ impl File for CrashFile {
                     Ok(())
                 }
             });
-            // A failed write has written the first half.
-            let mut left = if outcome.is_ok() { total } else { total / 2 };
+            let mut left = if outcome.is_ok() {
+                total
+            } else {
+                disk::partial_len(offset, total)
+            };
             for buf in bufs {
                 let part = buf.get(..left.min(buf.len())).unwrap_or_default();
                 inode.write(part, offset);

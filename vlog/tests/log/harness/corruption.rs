@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use nezha_vlog::format::{SegmentHeader, segment_path};
+use nezha_vlog::format::{SegmentHeader, VERSION, segment_path};
 use nezha_vlog::fs::{CrashFs, Fs};
 use nezha_vlog::inspect::{self, Item};
 use nezha_vlog::{Error, Log, LogId, RecoveryCase, SegmentId, SegmentInfo};
@@ -139,7 +139,7 @@ fn last_group_corrupt(history: &mut History, newest: SegmentId, items: &[Item]) 
 fn unknown_version(history: &mut History, segment: SegmentId) {
     fails_with(history, RecoveryCase::UnknownVersion, |fs, at| {
         let mut bytes = fs.get(&at(segment)).expect("exists");
-        bytes[8] += 1;
+        bytes[8..12].copy_from_slice(&(VERSION + 1).to_le_bytes());
         let crc = crc32fast::hash(&bytes[..12]);
         bytes[12..16].copy_from_slice(&crc.to_le_bytes());
         fs.put(&at(segment), &bytes);

@@ -31,6 +31,8 @@ pub struct History {
     pub fs: CrashFs,
     pub dir: PathBuf,
     pub options: Options,
+    /// Whether the log may prepare its segments.
+    prepares: bool,
     log: Option<(Log, Writer)>,
     acks: Acks,
     /// The log after all acknowledged submissions.
@@ -72,8 +74,10 @@ impl History {
             .with_cache_bytes([0, 2 << 10, 1 << 20][rng.random_range(0..3)])
             .with_group_bytes([1, 2 << 10, 64 << 10][rng.random_range(0..3)])
             .with_table_bytes([0, 1 << 20][rng.random_range(0..2)])
+            .with_preparation_sample_groups(rng.random_range(1..3))
             .with_open_files(4);
         let mut history = History {
+            prepares: rng.random_bool(0.5),
             rng,
             tally: Tally::default(),
             fs: CrashFs::new(),

@@ -17,11 +17,11 @@ impl History {
         if self.rng.random_bool(0.3) {
             self.vote();
         }
-        // A group takes two operations, a rotation six more.
+        // A group takes two or three operations, a rotation up to seven more.
         let skip = if self.rng.random_bool(0.7) {
             self.rng.random_range(0..3)
         } else {
-            self.rng.random_range(0..11)
+            self.rng.random_range(0..13)
         };
         self.fs.halt_after(skip);
         while let Ok(Some(_)) = self.step() {}
@@ -109,6 +109,11 @@ impl History {
             truncates(recovered.case),
             "{recovered:?}"
         );
+        // An upgrade.
+        self.prepares |= self.rng.random_bool(0.05);
+        if self.prepares {
+            log.allow_preparation();
+        }
         self.log = Some((log, writer));
         self.adopt_recovered();
         assert_eq!(
