@@ -14,8 +14,9 @@ use openraft::ReadPolicy;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
-use tokio::sync::{Semaphore, mpsc, oneshot};
-use tokio::time::timeout;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::NetworkFactory;
 use super::read_quorum::LeaderState;
@@ -31,8 +32,19 @@ mod planted_bugs;
 /// Maximum number of reads that wait for a round.
 const QUEUE: usize = 64 * 1024;
 
-/// Maximum number of concurrent rounds: a round can start while the previous one is running.
-const ROUNDS_MAX: usize = 2;
+/// Number of concurrent rounds that start without a pause. They suffice for near members, whose reads then
+/// share rounds and save CPU time.
+const UNPACED_ROUNDS: usize = 2;
+
+/// Number of further rounds that may start during one round, at equal intervals. With distant members, a read
+/// thus waits only for a small part of a round trip until its round starts.
+const PACED_ROUNDS: u32 = 32;
+
+/// Minimum time between the starts of two paced rounds.
+const INTERVAL_MIN: Duration = Duration::from_micros(500);
+
+/// Maximum number of concurrent rounds. They reach it if they take much longer than the last one.
+const ROUNDS_MAX: usize = 2 * PACED_ROUNDS as usize;
 
 /// A follower lags if it applies no entry for this time while a read waits.
 const APPLY_WAIT: Duration = Duration::from_secs(3);
@@ -121,21 +133,13 @@ impl Rounds {
         F: Future<Output = RoundResult> + Send + 'static,
     {
         let (queue, mut waiting) = mpsc::channel::<Waiter>(QUEUE);
-        let slots = Arc::new(Semaphore::new(ROUNDS_MAX));
         tokio::spawn(async move {
-            while let Ok(slot) = slots.clone().acquire_owned().await {
-                let mut reads = Vec::new();
-                if waiting.recv_many(&mut reads, QUEUE).await == 0 {
-                    return;
-                }
-                let round = start();
-                tokio::spawn(async move {
-                    let result = round.await;
-                    drop(slot);
-                    for read in reads {
-                        let _ = read.send(result.clone());
-                    }
-                });
+            let mut running = RunningRounds::new();
+            while let Some(first) = waiting.recv().await {
+                running.wait_for_next_start().await;
+                let mut reads = vec![first];
+                waiting.recv_many(&mut reads, waiting.len()).await;
+                running.spawn(start(), reads);
             }
         });
         Self { queue }
@@ -149,6 +153,54 @@ impl Rounds {
         };
         self.queue.send(tx).await.map_err(|_| stopped())?;
         rx.await.map_err(|_| stopped())?
+    }
+}
+
+/// Paces the starts of rounds.
+struct RunningRounds {
+    /// Each task returns the duration of its round.
+    tasks: JoinSet<Duration>,
+    last_start: Instant,
+    last_duration: Duration,
+}
+
+impl RunningRounds {
+    fn new() -> Self {
+        Self {
+            tasks: JoinSet::new(),
+            last_start: Instant::now(),
+            last_duration: Duration::ZERO,
+        }
+    }
+
+    /// Waits until another round may start.
+    async fn wait_for_next_start(&mut self) {
+        while self.tasks.len() >= UNPACED_ROUNDS {
+            let due = self.last_start + INTERVAL_MIN.max(self.last_duration / PACED_ROUNDS);
+            let is_below_max = self.tasks.len() < ROUNDS_MAX;
+            tokio::select! {
+                biased;
+                ended = self.tasks.join_next() => {
+                    self.last_duration = ended.and_then(Result::ok).unwrap_or_default();
+                }
+                // A round that is due starts now, because a timer would wait for the next millisecond.
+                () = async {}, if is_below_max && Instant::now() >= due => return,
+                () = sleep_until(due), if is_below_max => return,
+            }
+        }
+    }
+
+    /// Runs `round` in the background, and sends its result to `reads`.
+    fn spawn(&mut self, round: impl Future<Output = RoundResult> + Send + 'static, reads: Vec<Waiter>) {
+        let started = Instant::now();
+        self.last_start = started;
+        self.tasks.spawn(async move {
+            let result = round.await;
+            for read in reads {
+                let _ = read.send(result.clone());
+            }
+            started.elapsed()
+        });
     }
 }
 
@@ -292,28 +344,46 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn reads_share_rounds_that_start_after_their_arrival() {
-        const READS: u64 = 200;
+    /// Returns rounds that take `duration`, and the number of their starts. This number is the read index.
+    fn counted_rounds(duration: Duration) -> (Rounds, Arc<AtomicU64>) {
         let started = Arc::new(AtomicU64::new(0));
         let counter = started.clone();
-        // The read index of a round is its number.
         let rounds = Rounds::spawn(move || {
             let number = counter.fetch_add(1, Ordering::Relaxed) + 1;
             async move {
-                sleep(Duration::from_millis(20)).await;
+                sleep(duration).await;
                 Ok(number)
             }
         });
-        let read = async |arrival_ms| {
-            sleep(Duration::from_millis(arrival_ms)).await;
-            let started_before = started.load(Ordering::Relaxed);
-            assert!(
-                rounds.join().await.unwrap() > started_before,
-                "at {arrival_ms} ms"
-            );
-        };
-        join_all((0..READS).map(read)).await;
-        assert!(started.load(Ordering::Relaxed) < READS / 8);
+        (rounds, started)
+    }
+
+    /// Regression: with two concurrent rounds, a read under load waited for up to two round trips.
+    #[tokio::test(start_paused = true)]
+    async fn reads_share_rounds_that_start_soon_after_their_arrival() {
+        const READS: u64 = 4000;
+        for round_trip in [10, 50, 300].map(Duration::from_millis) {
+            let (rounds, started) = counted_rounds(round_trip);
+            rounds.join().await.unwrap();
+            let read = async |number| {
+                sleep(Duration::from_millis(number / 4)).await;
+                let arrived = Instant::now();
+                let started_before = started.load(Ordering::Relaxed);
+                assert!(rounds.join().await.unwrap() > started_before, "read {number}");
+                arrived.elapsed()
+            };
+            let longest = join_all((0..READS).map(read)).await.into_iter().max().unwrap();
+            assert!(longest <= round_trip * 11 / 10, "{longest:?} for {round_trip:?}");
+            assert!(started.load(Ordering::Relaxed) < READS / 3);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_number_of_hanging_rounds_is_limited() {
+        let (rounds, started) = counted_rounds(Duration::from_secs(3600));
+        for _ in 0..1000 {
+            assert!(timeout(Duration::from_millis(5), rounds.join()).await.is_err());
+        }
+        assert_eq!(started.load(Ordering::Relaxed), ROUNDS_MAX as u64);
     }
 }
