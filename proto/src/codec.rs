@@ -101,7 +101,7 @@ pub type Decode<T = AnyMessage> = fn(&mut dyn Buf) -> Result<T, Status>;
 pub fn decode<M: Message + Default + 'static>(buffer: &mut dyn Buf) -> Result<M, Status> {
     let with_lists = [TypeId::of::<TxnRequest>(), TypeId::of::<ImportRequest>()];
     if buffer.remaining() > SUBMESSAGES_MAX && with_lists.contains(&TypeId::of::<M>()) {
-        let count = count_txn_submessages(buffer.chunk());
+        let count = count_txn_submessages(buffer.chunk(), SUBMESSAGES_MAX);
         check_submessages(count.map_err(|error| errors::invalid_request("message", &error.to_string()))?)?;
     }
     M::decode(buffer).map_err(|error| Status::internal(error.to_string()))
@@ -197,11 +197,11 @@ pub fn check_submessages(count: usize) -> Result<(), errors::CallError> {
     Ok(())
 }
 
-/// Counts the submessages in an encoded transaction, up to about [`SUBMESSAGES_MAX`].
-pub fn count_txn_submessages(txn: &[u8]) -> Result<usize, DecodeError> {
+/// Counts the submessages in an encoded transaction. Stops when the count exceeds `limit`.
+pub fn count_txn_submessages(txn: &[u8], limit: usize) -> Result<usize, DecodeError> {
     let (mut count, mut messages) = (0_usize, vec![(txn, OF_TXN)]);
     while let Some((mut rest, nested)) = messages.pop() {
-        while !rest.is_empty() && count <= SUBMESSAGES_MAX {
+        while !rest.is_empty() && count <= limit {
             let (number, wire_type) = decode_key(&mut rest)?;
             let start = rest;
             skip_field(wire_type, number, &mut rest, DecodeContext::default())?;

@@ -15,7 +15,6 @@ use bytes::{Buf, Bytes};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http_body::{Body as HttpBody, Frame};
-use nezha_api::codec::count_txn_submessages;
 use nezha_api::errors::{self, CallError};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -25,13 +24,14 @@ use tonic::body::Body;
 use super::UNCOUNTED_BYTES_MAX;
 use super::accountant::{Account, Permit};
 use super::connection::{Connection, Count, Counted};
+use super::decode_cost::DecodeCost;
+pub use super::decode_cost::PREFIX_BYTES;
 use super::ledger::Purpose;
 use super::limits::{Limit, Slot};
 use crate::platform::Mutex;
 
-/// Size of the prefix of a gRPC message: compression flag and length.
-pub const PREFIX_BYTES: usize = 5;
-/// Flow-control window of a client's call, in bytes. A message of this size arrives without admission.
+/// Initial flow-control window of a client's call, in bytes. A message of this size arrives without
+/// admission.
 pub const WINDOW_BYTES: u32 = 256 << 10;
 /// Flow-control windows of a forwarded call and of its response, in bytes.
 pub const FORWARDED_WINDOW_BYTES: u32 = 4 << 20;
@@ -40,18 +40,6 @@ pub const RESPONSE_WINDOW_BYTES: u32 = 128 << 10;
 const MESSAGE_OVERHEAD_BYTES: u64 = 1 << 10;
 /// Maximum compression ratio of gzip.
 const GZIP_RATIO_MAX: u64 = 1032;
-/// Limits of a transaction that is cheap to decode.
-const CHEAP_TXN_BYTES_MAX: usize = 32 << 10;
-const CHEAP_SUBMESSAGES_MAX: usize = 256;
-
-/// Whether a transaction of `bytes`, which starts with `received`, is certainly cheap to decode.
-fn is_cheap_txn(bytes: usize, received: &[u8]) -> bool {
-    let has_few_submessages =
-        |txn| count_txn_submessages(txn).is_ok_and(|count| count <= CHEAP_SUBMESSAGES_MAX);
-    // A submessage has at least two bytes.
-    bytes <= 2 * CHEAP_SUBMESSAGES_MAX
-        || bytes <= CHEAP_TXN_BYTES_MAX && received.get(..bytes).is_some_and(has_few_submessages)
-}
 
 /// Waits until a stream of `client` may inflate a message. Only one stream does so in each round of the
 /// scheduler, so that they cannot keep Raft from running.
@@ -214,8 +202,8 @@ pub struct AdmittedBody {
     /// Dropped when the message is admitted.
     pub unadmitted: Option<UnadmittedBytes>,
     has_ended: bool,
-    /// Whether the body yields before the last frame of the current message.
-    is_expensive: bool,
+    /// The cost of the current message. The body yields before the last frame of an expensive one.
+    decode_cost: DecodeCost,
     last_frame: Option<Frame<Bytes>>,
     /// Ends when a stream may deliver `last_frame`.
     pacing: Option<JoinHandle<()>>,
@@ -241,7 +229,7 @@ impl AdmittedBody {
             is_small_upload: false,
             unadmitted: None,
             has_ended: false,
-            is_expensive: false,
+            decode_cost: DecodeCost::Cheap,
             last_frame: None,
             pacing: None,
             state: BodyState::Prefix,
@@ -286,12 +274,7 @@ impl AdmittedBody {
             GZIP_RATIO_MAX
         };
         let memory = bytes.saturating_mul(ratio).min(message_bytes_max);
-        self.is_expensive = ratio > 1
-            || self.limit.is_txn
-                && !is_cheap_txn(
-                    bytes as usize,
-                    self.buffered.get(PREFIX_BYTES..).unwrap_or_default(),
-                );
+        self.decode_cost = DecodeCost::of(bytes as usize, ratio > 1, self.limit.is_txn);
         let is_counted = self.limit.needs_permit || memory > UNCOUNTED_BYTES_MAX;
         let (purpose, is_upload) = match kind {
             BodyKind::Converted => {
@@ -341,8 +324,9 @@ impl AdmittedBody {
         Ok(())
     }
 
-    /// Delivers the received bytes of the admitted message, of which `left` bytes are missing.
-    fn deliver(&mut self, left: u64) -> Result<Frame<Bytes>, CallError> {
+    /// Delivers the received bytes of the admitted message, of which `left` bytes are missing. Returns `None`
+    /// while the cost of its decoding is unknown.
+    fn deliver(&mut self, left: u64) -> Result<Option<Bytes>, CallError> {
         let (buffered, is_stream) = (self.buffered.len() as u64, self.buffers.is_some());
         if buffered > left && !is_stream {
             return Err(errors::invalid_request(
@@ -358,7 +342,8 @@ impl AdmittedBody {
         if is_stream && bytes == left {
             (self.state, self.upload) = (BodyState::Prefix, None);
         }
-        Ok(Frame::data(self.buffered.split_to(bytes as usize)))
+        let part = self.buffered.split_to(bytes as usize);
+        Ok(self.decode_cost.receive(part, left as usize))
     }
 
     /// Appends a frame to the received bytes.
@@ -417,7 +402,9 @@ impl AdmittedBody {
                     self.open(admission?);
                 }
                 &mut BodyState::Open(left) if may_deliver => {
-                    return Poll::Ready(Some(Ok(self.deliver(left)?)));
+                    if let Some(data) = self.deliver(left)? {
+                        return Poll::Ready(Some(Ok(Frame::data(data))));
+                    }
                 }
                 BodyState::Prefix if self.buffered.len() >= PREFIX_BYTES => self.admit()?,
                 _ if self.has_ended => return Poll::Ready(None),
@@ -452,8 +439,11 @@ impl HttpBody for AdmittedBody {
         }
         match (this.poll_admitted(cx), &this.state) {
             (Poll::Pending, _) => this.count_buffered()?,
-            (Poll::Ready(Some(Ok(frame))), BodyState::Open(0) | BodyState::Prefix) if this.is_expensive => {
-                (this.last_frame, this.is_expensive) = (Some(frame), false);
+            (Poll::Ready(Some(Ok(frame))), BodyState::Open(0) | BodyState::Prefix)
+                if this.decode_cost == DecodeCost::Expensive =>
+            {
+                this.last_frame = Some(frame);
+                this.decode_cost = DecodeCost::Cheap;
                 if this.limit.kind == BodyKind::Stream {
                     this.pacing = Some(pace_inflation(Arc::clone(&this.account)));
                 } else {

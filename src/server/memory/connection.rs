@@ -51,6 +51,10 @@ pub enum Count {
     Unfinished,
     /// Bytes of requests that no handler has received yet, except large messages that are arriving.
     Input,
+    /// Bytes of input that a grown flow-control window has invited. They cause no rejection.
+    InputAllowance,
+    /// Calls with frames that their handler has not read yet.
+    CallsWithUnreadInput,
     /// Tasks that wait for memory.
     Waiters,
     /// Bytes for which its tasks in the queues wait.
@@ -142,6 +146,11 @@ impl Connection {
     /// Increases a counter.
     pub fn add(&self, count: Count, amount: u64) {
         self.counts[count as usize].fetch_add(amount, Ordering::Relaxed);
+    }
+
+    /// Raises a counter to at least `value`.
+    pub fn raise(&self, count: Count, value: u64) {
+        self.counts[count as usize].fetch_max(value, Ordering::Relaxed);
     }
 
     pub(super) fn subtract(&self, count: Count, amount: u64) {

@@ -12,6 +12,7 @@
 mod accountant;
 pub mod admission;
 mod connection;
+mod decode_cost;
 mod fair_share;
 mod ledger;
 mod limits;

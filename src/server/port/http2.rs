@@ -10,12 +10,13 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes};
+use futures::future::select;
 use h2::server::{Builder, Connection, SendResponse};
-use h2::{Ping, Reason, RecvStream, SendStream};
+use h2::{Ping, PingPong, Reason, RecvStream, SendStream};
 use http_body::Body as HttpBody;
 use nezha_transport::FROM_HEADER;
 use tokio::io::AsyncWriteExt;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
@@ -25,6 +26,7 @@ use super::limits::PEER_PORT;
 use super::peer_port::UNCHECKED_PATHS;
 use super::request_body::RequestBody;
 use super::socket::{Socket, SocketState};
+use super::upload_window::UploadWindow;
 use super::write_buffer::WriteBuffer;
 use crate::memory::response_body::{Chunk, OpenCall, ResponseBody};
 use crate::memory::{Count, Permit, Purpose};
@@ -77,18 +79,13 @@ pub async fn serve(
         buffer: &buffer,
         served,
         state,
+        window: UploadWindow::new(limits),
         has_yielded: false,
         last_stream: 0,
         blocked_since: None,
     };
-    let mut pings = server.connection.ping_pong().expect("it is taken only here");
-    let mut ping = pin!(async move {
-        while {
-            sleep(PING_INTERVAL).await;
-            pings.ping(Ping::opaque()).await.is_ok()
-        } {}
-        std::future::pending::<()>().await;
-    });
+    let pings = server.connection.ping_pong().expect("it is taken only here");
+    let mut next_ping = pin!(ping(pings, Duration::ZERO));
     let (mut stopped, mut is_stopping) = (pin!(stop.wait_for(|stop| *stop)), false);
     let mut cut_off = pin!(account.cut_off.wait());
     let why = loop {
@@ -99,7 +96,10 @@ pub async fn serve(
                 is_stopping = true;
                 server.connection.graceful_shutdown();
             }
-            () = &mut ping => {}
+            (pings, round_trip) = &mut next_ping => {
+                server.window.record_round_trip(round_trip);
+                next_ping.set(ping(pings, PING_INTERVAL));
+            }
             result = poll_fn(|cx| server.poll(cx)) => return result,
         }
     };
@@ -111,6 +111,16 @@ pub async fn serve(
         let _ = timeout(CLOSE_WAIT, socket.write_all(&frame)).await;
     }
     Ok(())
+}
+
+/// Sends a ping after `delay`, and returns its round-trip time. Never returns if the connection has ended.
+async fn ping(mut pings: PingPong, delay: Duration) -> (PingPong, Duration) {
+    sleep(delay).await;
+    let sent = Instant::now();
+    match pings.ping(Ping::opaque()).await {
+        Ok(_) => (pings, sent.elapsed()),
+        Err(_) => std::future::pending().await,
+    }
 }
 
 /// Returns a frame GOAWAY. The client may repeat only the calls after `last_stream`.
@@ -129,6 +139,7 @@ struct Server<'a, 's> {
     buffer: &'a WriteBuffer<&'s mut Socket>,
     served: ServedConnection,
     state: Arc<SocketState>,
+    window: UploadWindow,
     has_yielded: bool,
     /// Id of the last accepted call.
     last_stream: u32,
@@ -147,6 +158,11 @@ impl Server<'_, '_> {
                 Poll::Ready(Some((request, reply))) => self.start(request, reply),
                 Poll::Ready(None) => return Poll::Ready(Ok(())),
                 Poll::Pending => {
+                    let send = |bytes| self.connection.set_initial_window_size(bytes).is_ok();
+                    if self.window.update(&self.served.account, send) {
+                        // The next poll writes the setting.
+                        continue;
+                    }
                     let _ = self.buffer.poll_drain(cx)?;
                     self.count_ended_calls();
                     if self.state.read_quota.swap(READ_QUOTA_BYTES, Ordering::Relaxed) > 0 {
@@ -205,16 +221,15 @@ impl Server<'_, '_> {
         if is_of_member && !self.served.activity.is_member.load(Ordering::Relaxed) {
             self.served.account.add(Count::Calls, 1);
         }
+        let window_shrunk = self.window.shrunk.clone();
         tokio::spawn(isolate(async move {
-            let mut responding = pin!(respond(response, reply, call));
-            poll_fn(|cx| {
-                let responded = responding.as_mut().poll(cx);
-                if let (Poll::Pending, Some(drain)) = (&responded, &drain) {
-                    drain.poll(cx);
+            let draining = async {
+                if let Some(drain) = &drain {
+                    drain.run(&window_shrunk).await;
                 }
-                responded
-            })
-            .await
+                std::future::pending::<()>().await;
+            };
+            select(pin!(respond(response, reply, call)), pin!(draining)).await;
         }));
     }
 }

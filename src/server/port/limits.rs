@@ -14,8 +14,10 @@ pub struct PortLimits {
     pub connections_max: usize,
     /// Maximum number of concurrent calls per connection.
     pub streams_max: u32,
-    /// Flow-control window of a call: maximum unread bytes.
+    /// Initial flow-control window of a call: maximum unread bytes. A power of two.
     pub stream_window_bytes: u32,
+    /// Limit to which this window grows for a distant client. A power of two.
+    pub stream_window_bytes_max: u32,
     /// Maximum size of an HTTP/2 frame.
     pub frame_bytes_max: u32,
 }
@@ -27,6 +29,8 @@ pub const CLIENT_PORT: PortLimits = PortLimits {
     connections_max: 16_384,
     streams_max: u32::MAX >> 1,
     stream_window_bytes: WINDOW_BYTES,
+    // By default, Linux limits the send buffer of a TCP connection to the same size.
+    stream_window_bytes_max: 4 << 20,
     frame_bytes_max: 64 << 10,
 };
 
@@ -37,6 +41,7 @@ pub const PEER_PORT: PortLimits = PortLimits {
     connections_max: 256,
     streams_max: CLIENT_PORT.streams_max,
     stream_window_bytes: FORWARDED_WINDOW_BYTES,
+    stream_window_bytes_max: FORWARDED_WINDOW_BYTES,
     frame_bytes_max: 256 << 10,
 };
 
@@ -46,6 +51,7 @@ pub const METRICS_PORT: PortLimits = PortLimits {
     connections_max: 64,
     streams_max: 16,
     stream_window_bytes: 64 << 10,
+    stream_window_bytes_max: 64 << 10,
     frame_bytes_max: 16 << 10,
 };
 

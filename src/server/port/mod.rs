@@ -10,4 +10,5 @@ pub mod peer_port;
 mod request_body;
 pub mod router;
 mod socket;
+mod upload_window;
 mod write_buffer;

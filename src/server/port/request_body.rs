@@ -5,17 +5,22 @@
 //! The flow-control window opens only when the handler reads them.
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
-use std::pin::Pin;
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use futures::future::select;
 use h2::RecvStream;
 use http_body::{Body as HttpBody, Frame};
 use nezha_api::errors::CallError;
+use tokio::sync::Notify;
 use tonic::Status;
 
-use crate::memory::{Account, Counted, Permit, Purpose};
+use crate::memory::admission::WINDOW_BYTES;
+use crate::memory::{Account, Count, Counted, Permit, Purpose};
 use crate::platform::Mutex;
 
 /// The side of the handler.
@@ -28,13 +33,19 @@ struct Input {
     /// `None` after the end, after an error, and after the handler has dropped the body.
     stream: Option<RecvStream>,
     error: Option<Status>,
-    unread: Vec<u8>,
-    /// Counts the capacity of `unread`.
-    counted: Option<(Permit, Counted)>,
+    unread: VecDeque<u8>,
+    counted: Option<UnreadCharge>,
     /// The task of the call. The library wakes only this one.
     task: Option<Waker>,
     /// The handler, while it waits.
     reader: Option<Waker>,
+}
+
+/// Charges the capacity of [`Input::unread`] to the connection.
+struct UnreadCharge {
+    _input: Counted,
+    _memory: Permit,
+    _call: Counted,
 }
 
 impl RequestBody {
@@ -43,7 +54,7 @@ impl RequestBody {
         let input = Arc::new(Mutex::new(Input {
             stream: Some(stream),
             error: None,
-            unread: Vec::new(),
+            unread: VecDeque::new(),
             counted: None,
             task: None,
             reader: None,
@@ -74,7 +85,7 @@ impl Input {
 
     /// Discards the rest of the body.
     fn fail(&mut self, error: Status) {
-        (self.stream, self.error, self.unread, self.counted) = (None, Some(error), Vec::new(), None);
+        (self.stream, self.error, self.unread, self.counted) = (None, Some(error), VecDeque::new(), None);
     }
 
     fn append(&mut self, data: &[u8], account: &Account) -> Result<(), CallError> {
@@ -82,18 +93,48 @@ impl Input {
         if len > self.unread.capacity() {
             let bytes = len.next_power_of_two();
             self.counted = None;
-            let input = account.count_input(bytes as u64)?;
-            self.counted = Some((account.charge(Purpose::Buffer, bytes as u64), input));
+            self.counted = Some(UnreadCharge {
+                _input: account.count_input(bytes as u64)?,
+                _memory: account.charge(Purpose::Buffer, bytes as u64),
+                _call: account.count(Count::CallsWithUnreadInput, 1),
+            });
             self.unread.reserve_exact(bytes.saturating_sub(self.unread.len()));
         }
-        self.unread.extend_from_slice(data);
+        self.unread.extend(data);
         Ok(())
+    }
+
+    /// Takes unread bytes, at most the initial window: the handler copies its frame before each wait.
+    fn take_unread(&mut self) -> Vec<u8> {
+        if self.unread.len() > WINDOW_BYTES as usize {
+            return self.unread.drain(..WINDOW_BYTES as usize).collect();
+        }
+        self.counted = None;
+        std::mem::take(&mut self.unread).into()
     }
 }
 
 impl Drain {
+    /// Takes frames as they arrive. `window_shrunk` reports each decrease of the flow-control window.
+    pub async fn run(&self, window_shrunk: &Notify) {
+        loop {
+            let shrunk = pin!(window_shrunk.notified());
+            // The library announces released bytes only when they are a large part of the window, and does
+            // not check this again after a decrease. The client would wait for them forever.
+            match &mut self.0.lock().stream {
+                Some(stream) => _ = stream.flow_control().release_capacity(0),
+                None => return,
+            }
+            let draining = poll_fn(|cx| {
+                self.poll(cx);
+                Poll::<()>::Pending
+            });
+            select(shrunk, draining).await;
+        }
+    }
+
     /// Takes the frames that have arrived, and wakes the task of `cx` at the next one.
-    pub fn poll(&self, cx: &mut Context<'_>) {
+    fn poll(&self, cx: &mut Context<'_>) {
         let input = &mut *self.0.lock();
         let Some(stream) = &mut input.stream else { return };
         input.task.get_or_insert_with(|| cx.waker().clone());
@@ -131,7 +172,7 @@ impl Drop for Drain {
 impl Drop for RequestBody {
     fn drop(&mut self) {
         let input = &mut *self.0.lock();
-        (input.stream, input.unread, input.counted) = (None, Vec::new(), None);
+        (input.stream, input.unread, input.counted) = (None, VecDeque::new(), None);
     }
 }
 
@@ -144,8 +185,7 @@ impl HttpBody for RequestBody {
         let data = if input.unread.is_empty() {
             input.poll_stream(cx.waker())
         } else {
-            input.counted = None;
-            Poll::Ready(Some(std::mem::take(&mut input.unread).into()))
+            Poll::Ready(Some(input.take_unread().into()))
         };
         input.reader = data.is_pending().then(|| cx.waker().clone());
         data.map(|data| {

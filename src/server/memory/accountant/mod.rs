@@ -30,7 +30,7 @@ pub const SHARE_BYTES_MIN: u64 = 128 << 10;
 pub const SCAN_THREADS_MAX: usize = 512;
 /// Memory of such a thread with its buffers, in bytes.
 const THREAD_BYTES: u64 = 8 << 20;
-/// Maximum of [`Count::Input`].
+/// Maximum of [`Count::Input`] beyond [`Count::InputAllowance`].
 const INPUT_BYTES_MAX: u64 = 44 << 20;
 /// Retry delay for clients if the budget is exhausted.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
@@ -295,8 +295,9 @@ impl Account {
     /// Adds `bytes` to [`Count::Input`], if this connection may have them. Errors: OVERLOADED.
     pub fn count_input(&self, bytes: u64) -> Result<Counted, CallError> {
         let (accountant, input) = (self.accountant(), self.get(Count::Input));
-        let is_above_share = accountant.is_exhausted() && input > accountant.share() / 2;
-        if input + bytes <= INPUT_BYTES_MAX && !is_above_share {
+        let allowance = self.get(Count::InputAllowance);
+        let is_above_share = accountant.is_exhausted() && input > allowance + accountant.share() / 2;
+        if input + bytes <= allowance + INPUT_BYTES_MAX && !is_above_share {
             return Ok(self.count(Count::Input, bytes));
         }
         let what = format!("{input} bytes of requests of this connection are not processed yet");

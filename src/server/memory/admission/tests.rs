@@ -192,12 +192,20 @@ async fn a_stream_lets_other_tasks_run_before_each_compressed_message() {
     }
 }
 
-/// Regression: small transactions with 16,000 empty comparisons each caused an election.
-#[test]
-fn a_transaction_is_cheap_only_if_it_is_known_to_have_few_submessages() {
+/// Regressions: small transactions with 16,000 empty comparisons each caused an election, and a transaction
+/// with one long value needed twice the CPU time of a put.
+#[tokio::test]
+async fn a_transaction_is_expensive_only_if_it_has_many_submessages() {
     let many = [0x0a, 0].repeat(1000);
-    let one = [&[0x0a, 0x80, 0x10][..], &[0; 2048]].concat();
-    assert!(!is_cheap_txn(many.len(), &many));
-    assert!(is_cheap_txn(one.len(), &one));
-    assert!(!is_cheap_txn(one.len(), &one[..100]));
+    let one = [&[0x0a, 0x80, 0x80, 0x04][..], &[0; 64 << 10]].concat();
+    let many_at_the_end = [&one[..], &many].concat();
+    for (txn, is_expensive) in [(one, false), (many, true), (many_at_the_end, true)] {
+        let message = [prefix(txn.len() as u32), txn].concat();
+        for frame_bytes in [3, 16 << 10, message.len()] {
+            let mut body = body(&account(), BodyKind::Unary, &message, frame_bytes, true);
+            body.limit.is_txn = true;
+            assert!(all(&mut body).await.unwrap() == message);
+            assert_eq!(body.slot.is_expensive(), is_expensive, "frames of {frame_bytes}");
+        }
+    }
 }

@@ -133,7 +133,9 @@ impl<'a> ImportTarget<'a> {
             name: role.name,
             permissions: role.permissions,
         }));
-        if count_txn_submessages(&last.encode_to_vec()).is_ok_and(|count| count >= SUBMESSAGES_MAX) {
+        if count_txn_submessages(&last.encode_to_vec(), SUBMESSAGES_MAX)
+            .is_ok_and(|count| count >= SUBMESSAGES_MAX)
+        {
             let text = "too many users and roles: limit about 25,000 users or 100,000 permissions";
             return Err(refused(text.to_owned()));
         }

@@ -1,0 +1,65 @@
+//! Finds the requests that are too expensive to decode on an async worker.
+//!
+//! The cost of a transaction depends on the number of its submessages, which is known only when it is
+//! complete. A transaction with few submessages costs as much as a put of its size.
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
+
+use bytes::Bytes;
+use nezha_api::codec::count_txn_submessages;
+
+/// Size of the prefix of a gRPC message: compression flag and length.
+pub const PREFIX_BYTES: usize = 5;
+/// Maximum number of submessages in a cheap transaction.
+const CHEAP_SUBMESSAGES_MAX: usize = 256;
+/// Maximum size of a cheap transaction, in bytes; etcd accepts 1.5 MiB. A copy of a larger one would cost
+/// more than a blocking thread.
+const CHEAP_TXN_BYTES_MAX: usize = 2 << 20;
+
+/// The cost of decoding one message.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum DecodeCost {
+    Cheap,
+    Expensive,
+    /// An incomplete transaction, with the bytes that have arrived. The permit of the message counts them.
+    Unknown(Vec<u8>),
+}
+
+impl DecodeCost {
+    /// Returns the cost of a message of `bytes`, as far as its prefix shows it.
+    pub(super) fn of(bytes: usize, is_compressed: bool, is_txn: bool) -> Self {
+        // A submessage has at least two bytes.
+        let may_have_many_submessages = is_txn && bytes > 2 * CHEAP_SUBMESSAGES_MAX;
+        if is_compressed || is_txn && bytes > CHEAP_TXN_BYTES_MAX {
+            Self::Expensive
+        } else if may_have_many_submessages {
+            Self::Unknown(Vec::new())
+        } else {
+            Self::Cheap
+        }
+    }
+
+    /// Takes the next `part` of the message. `missing` counts its bytes and all later ones. Returns the
+    /// bytes for the decoder; `None` while the cost is unknown.
+    pub(super) fn receive(&mut self, part: Bytes, missing: usize) -> Option<Bytes> {
+        let Self::Unknown(received) = self else {
+            return Some(part);
+        };
+        if part.len() < missing {
+            received.reserve_exact(missing);
+            received.extend_from_slice(&part);
+            return None;
+        }
+        let message = if received.is_empty() {
+            part
+        } else {
+            received.extend_from_slice(&part);
+            std::mem::take(received).into()
+        };
+        let txn = message.get(PREFIX_BYTES..).unwrap_or_default();
+        *self = match count_txn_submessages(txn, CHEAP_SUBMESSAGES_MAX) {
+            Ok(..=CHEAP_SUBMESSAGES_MAX) => Self::Cheap,
+            _ => Self::Expensive,
+        };
+        Some(message)
+    }
+}

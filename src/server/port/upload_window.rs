@@ -1,0 +1,179 @@
+//! Adapts the flow-control window of a connection's calls, so that distance does not limit an upload.
+//!
+//! A call can send one window in each round trip, so the window grows with the round-trip time. It also
+//! limits the bytes that a waiting call leaves in memory, which `request_body` charges to the connection. The
+//! window therefore shrinks if many calls wait, or if memory is short. HTTP/2 has one such setting for all
+//! calls of a connection (RFC 9113, section 6.9.2).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::limits::PortLimits;
+use crate::memory::{Account, Count};
+
+/// The window is large enough for this rate, about 1 Gbit/s.
+const BYTES_PER_SECOND: f64 = (128 << 20) as f64;
+/// The [`input_allowance`] is this fraction (1/n) of the connection's share of the memory.
+const SHARE_DIVISOR: u64 = 4;
+/// Limit of the [`input_allowance`], in bytes.
+const ALLOWANCE_BYTES_MAX: u64 = 16 << 20;
+/// Time without growth after the window has shrunk.
+const GROWTH_PAUSE: Duration = Duration::from_secs(1);
+
+/// The window of the calls of one connection.
+pub struct UploadWindow {
+    limits: PortLimits,
+    /// The last window that was sent to the client, in bytes.
+    bytes: u32,
+    /// Shortest duration of a ping. Longer ones have waited behind data.
+    round_trip: Option<Duration>,
+    may_grow_at: Instant,
+    /// Whether the last setting was a decrease.
+    is_shrinking: bool,
+    /// Notified when the client has acknowledged a decrease.
+    pub shrunk: Arc<Notify>,
+}
+
+impl UploadWindow {
+    pub fn new(limits: PortLimits) -> Self {
+        Self {
+            limits,
+            bytes: limits.stream_window_bytes,
+            round_trip: None,
+            may_grow_at: Instant::now(),
+            is_shrinking: false,
+            shrunk: Arc::default(),
+        }
+    }
+
+    /// Records the duration of a ping.
+    pub fn record_round_trip(&mut self, duration: Duration) {
+        self.round_trip = Some(
+            self.round_trip
+                .map_or(duration, |shortest| shortest.min(duration)),
+        );
+    }
+
+    /// Calls `send` if the client needs a new setting, and returns whether one was sent. `send` must return
+    /// false until the client has acknowledged the previous setting.
+    pub fn update(&mut self, account: &Account, send: impl FnOnce(u32) -> bool) -> bool {
+        let mut bytes = self.target_bytes(account);
+        if bytes > self.bytes && Instant::now() < self.may_grow_at {
+            bytes = self.bytes;
+        }
+        // The library reports an acknowledgement only by accepting the next setting. So each decrease is
+        // followed by another setting, even by an equal one.
+        let is_needed = bytes != self.bytes || self.is_shrinking;
+        if !is_needed || !send(bytes) {
+            return false;
+        }
+        if self.is_shrinking {
+            self.shrunk.notify_waiters();
+        }
+        if bytes > self.bytes {
+            account.raise(Count::InputAllowance, input_allowance(account));
+        }
+        self.is_shrinking = bytes < self.bytes;
+        if self.is_shrinking {
+            self.may_grow_at = Instant::now() + GROWTH_PAUSE;
+        }
+        self.bytes = bytes;
+        true
+    }
+
+    /// Returns the window that the distance needs and the memory allows. It is a power of two, so that it
+    /// changes seldom.
+    fn target_bytes(&self, account: &Account) -> u32 {
+        let initial = u64::from(self.limits.stream_window_bytes);
+        let in_flight = self.round_trip.unwrap_or_default().as_secs_f64() * BYTES_PER_SECOND;
+        let needed = (in_flight as u64).min(self.limits.stream_window_bytes_max.into());
+        let has_sent_little = account.get(Count::ReceivedBytes) < initial / 2;
+        if needed <= initial || has_sent_little || account.accountant().is_exhausted() {
+            return self.limits.stream_window_bytes;
+        }
+        let allowance = input_allowance(account);
+        let per_call = allowance / account.get(Count::CallsWithUnreadInput).max(1);
+        let allowed = per_call.min(allowance.saturating_sub(account.get(Count::Input)));
+        1 << allowed.clamp(initial, needed.next_power_of_two()).ilog2()
+    }
+}
+
+/// Returns the bytes that a grown window may add to the unread input of a connection.
+fn input_allowance(account: &Account) -> u64 {
+    ALLOWANCE_BYTES_MAX.min(account.accountant().share() / SHARE_DIVISOR)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+
+    use super::*;
+    use crate::memory::{Accountant, Purpose};
+    use crate::port::limits::CLIENT_PORT;
+
+    const MIB: u64 = 1 << 20;
+
+    fn connection(budget: u64, round_trip_ms: u64) -> (Account, UploadWindow) {
+        let account = Accountant::new("n1", budget, Duration::ZERO).open(String::new(), String::new());
+        account.add(Count::ReceivedBytes, MIB);
+        let mut window = UploadWindow::new(CLIENT_PORT);
+        window.record_round_trip(Duration::from_millis(round_trip_ms));
+        window.record_round_trip(Duration::from_secs(1));
+        (account, window)
+    }
+
+    #[tokio::test]
+    async fn the_window_follows_the_distance_within_the_share_of_the_memory() {
+        let cases = [
+            ("near", 256 * MIB, 1, 0, MIB / 4),
+            ("same region", 256 * MIB, 5, 0, MIB),
+            ("far", 256 * MIB, 300, 0, 4 * MIB),
+            ("small share", 5 * MIB, 300, 0, MIB),
+            ("some waiting calls", 256 * MIB, 300, 8, 2 * MIB),
+            ("many waiting calls", 256 * MIB, 300, 1000, MIB / 4),
+        ];
+        for (name, budget, round_trip_ms, waiting, expected) in cases {
+            let (account, window) = connection(budget, round_trip_ms);
+            account.add(Count::CallsWithUnreadInput, waiting);
+            assert_eq!(u64::from(window.target_bytes(&account)), expected, "{name}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn input_within_a_granted_window_is_accepted_after_others_have_taken_the_memory() {
+        let accountant = Accountant::new("n1", 64 * MIB, Duration::ZERO);
+        let open = || accountant.open(String::new(), String::new());
+        let account = open();
+        account.add(Count::ReceivedBytes, MIB);
+        let mut window = UploadWindow::new(CLIENT_PORT);
+        window.record_round_trip(Duration::from_millis(50));
+        assert!(window.update(&account, |bytes| bytes == 4 << 20));
+
+        let _others = Vec::from_iter((0..64).map(|_| open().charge(Purpose::Response, MIB)));
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let _unread = account.count_input(3 * MIB).unwrap();
+        assert!(account.count_input(MIB).is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_window_shrinks_at_once_and_grows_again_after_a_pause() {
+        let (account, mut window) = connection(256 * MIB, 50);
+        let mut shrunk = Box::pin(window.shrunk.clone().notified_owned());
+        assert!(window.update(&account, |bytes| bytes == 4 << 20));
+        let all_memory = account.charge(Purpose::Response, 256 * MIB);
+        assert!(window.update(&account, |bytes| bytes == 256 << 10));
+        drop(all_memory);
+
+        assert!(!window.update(&account, |_| false));
+        assert!((&mut shrunk).now_or_never().is_none(), "not acknowledged yet");
+        assert!(window.update(&account, |bytes| bytes == 256 << 10));
+        assert!(shrunk.now_or_never().is_some());
+
+        assert!(!window.update(&account, |_| true));
+        tokio::time::sleep(GROWTH_PAUSE).await;
+        assert!(window.update(&account, |bytes| bytes == 4 << 20));
+    }
+}
