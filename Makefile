@@ -24,6 +24,9 @@ BENCH_OPTIONS ?=
 BENCH_DIR := $(CURDIR)/target/bench
 # Results file of a benchmark.
 BENCH_OUTPUT ?= $(BENCH_DIR)/$@.jsonl
+# Options and results file of `make bench-cloud`, also as a part of `make bench`.
+CLOUD_OPTIONS ?=
+CLOUD_OUTPUT ?= $(BENCH_DIR)/cloud.jsonl
 
 # Image that `make up` builds and compose.yaml runs.
 export NEZHA_IMAGE ?= nezha:dev
@@ -39,7 +42,7 @@ TEST := tests/run.py $(if $(ONLY),--only "$(ONLY)") $(if $(PICK),--pick "$(PICK)
 # The programs that deploy/setup/deps.sh has installed for a user without root.
 export PATH := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/nezha/debian/bin:$(PATH)
 
-.PHONY: help run up down restore check test test-systems test-all coverage verify fix build package package-test tools jepsen jepsen-bugs sim sim-bugs fuzz bench bench-short paper paper-short scale report \
+.PHONY: help run up down restore check test test-systems test-all coverage verify fix build package package-test tools jepsen jepsen-bugs sim sim-bugs fuzz bench bench-cloud bench-short paper paper-short scale report \
     build-bench build-baseline deps-baseline deps-build deps-package deps-lint deps-test deps-bench deps-paper
 
 help:
@@ -60,7 +63,8 @@ help:
 	@echo "make sim          simulate clusters with SEEDS=n (10000) random seeds; each run is reproducible"
 	@echo "make sim-bugs     count the seeds that the simulation needs to find each planted bug"
 	@echo "make fuzz         fuzz each parser of untrusted bytes for MINUTES=n (10); TARGET=log selects one"
-	@echo "make bench        compare with etcd through etcd's client and through Nezha's, and create a report (45 minutes, resumable)"
+	@echo "make bench        compare with etcd through etcd's client and through Nezha's, and create reports (55 minutes, resumable)"
+	@echo "make bench-cloud  the part of make bench with the emulated disks and links of a cloud (needs root, ten minutes)"
 	@echo "make paper-short  run YCSB on Nezha and on the paper's baseline, with the build of make run (under ten minutes)"
 	@echo "make paper        run the paper's comparison with its baselines, and create a report (four hours, resumable)"
 	@echo "make bench-short  a part of make bench that shows the effect of a change in ten minutes, plus the build"
@@ -157,8 +161,14 @@ bench bench-short paper paper-short scale:
 	benches/suite/run.py $@ --output "$(BENCH_OUTPUT)" $(BENCH_OPTIONS)
 	deploy/setup/python.sh benches/suite/run.py report "$(BENCH_OUTPUT)"
 
+# Without root, its table states that it was left out.
+bench-cloud:
+	benches/suite/run.py cloud --output "$(CLOUD_OUTPUT)" $(CLOUD_OPTIONS)
+	deploy/setup/python.sh benches/suite/run.py report "$(CLOUD_OUTPUT)"
+
+bench: bench-cloud
 paper scale: deps-paper
-bench bench-short paper scale: build-bench
+bench bench-cloud bench-short paper scale: build-bench
 paper-short: build-baseline
 
 build-bench: deps-bench
@@ -169,7 +179,7 @@ build-baseline: deps-baseline
 	deploy/setup/build.sh release kvd kvctl baseline
 
 report: deps-bench
-	for results in "$(BENCH_DIR)"/{bench,bench-short,paper,paper-short,scale,keys,watch}.jsonl; do \
+	for results in "$(BENCH_DIR)"/{bench,cloud,bench-short,paper,paper-short,scale,keys,watch}.jsonl; do \
 	    if [ -e "$$results" ]; then deploy/setup/python.sh benches/suite/run.py report "$$results"; fi; \
 	done
 

@@ -58,6 +58,12 @@ MOUNTS = Need(
     umount "$tmp/disk"
     """,
 )
+EMULATED_DISKS = Need(
+    "root with FUSE, loop mounts and XFS",
+    """tests/isolate.sh deploy/setup/python.sh -c 'import pathlib, sys, cloud.devices
+with cloud.devices.mounted_disk(pathlib.Path(sys.argv[1]), "xfs"): pass' "$tmp/disk"
+    """,
+)
 # The tests attach strace to processes that it has not started.
 TRACING = Need("strace, and the permission to attach it", 'sleep 1 & strace -qq -o "$tmp/trace" -p $!')
 CGROUPS = Need(

@@ -159,6 +159,11 @@ def unit(job):
         yield cargo_task("fuzz", "tests/fuzz/run.sh 10")
 
 
+def process(job):
+    yield pytest("cloud/test_syncs.py", machine.EMULATED_DISKS, isolation="tests/isolate.sh")
+    yield pytest("cloud/test_upload_window.py")
+
+
 def simulation(job):
     yield Task(f"target/release/nezha-sim --seeds {job.choose(1500 // job.shards, 12)}", after=["simulator"], slots=0)
     if job.is_complete:
@@ -302,7 +307,7 @@ ONLY_BUILDS = {"build": Section("only the builds", builds=[each.name for each in
 PRODUCT = {
     "verify": Section("formatting, lints, and the tests of the Python scripts", verify),
     "unit": Section("unit and crash tests of every crate; architecture and licences", unit),
-    "process": Section("real processes: kills, network partitions, power cuts, full disks", builds=PROGRAMS_AND_TESTS),
+    "process": Section("real processes: kills, network partitions, power cuts, full disks", process, builds=PROGRAMS_AND_TESTS),
     "neighbour": Section("one client misbehaves, and must not hurt the others", builds=PROGRAMS_AND_TESTS, shards=4),
     "simulation": Section("whole clusters on simulated disks and networks", simulation, shards=10),
     "replay": Section("the simulation repeats a seed exactly; the seeds of fixed bugs", builds=["tests", "simulator"]),

@@ -157,6 +157,8 @@ class Cluster:
     options = ()
     # Scheme of the URLs of the client ports.
     scheme = "http"
+    # The address on which the nodes listen, and those under which other nodes and clients reach them.
+    listen_host = peer_host = client_host = "127.0.0.1"
     # Called in each child process before exec.
     join = staticmethod(lambda: None)
 
@@ -176,7 +178,7 @@ class Cluster:
         return self.directory / f"n{node + 1}"
 
     def endpoint(self, node):
-        return f"127.0.0.1:{self.client_ports[node]}"
+        return f"{self.client_host}:{self.client_ports[node]}"
 
     def endpoints(self, nodes=None):
         """Returns the client endpoints of some nodes, by default of all."""
@@ -352,15 +354,17 @@ class Nezha(Cluster):
 
     def command(self, node):
         members = ",".join(
-            f"n{n + 1}=127.0.0.1:{self.peer_ports[n]}/127.0.0.1:{self.client_ports[n]}" for n in self.nodes
+            f"n{n + 1}={self.peer_host}:{self.peer_ports[n]}/{self.client_host}:{self.client_ports[n]}" for n in self.nodes
         )
+        advertised = [f"--advertise-peer={self.peer_host}:{self.peer_ports[node]}", f"--advertise-client={self.endpoint(node)}"]
         return [
             self.binary,
             f"--name=n{node + 1}",
             f"--data-dir={self.data_dir(node)}",
-            f"--listen-client={self.endpoint(node)}",
-            f"--listen-peer=127.0.0.1:{self.peer_ports[node]}",
+            f"--listen-client={self.listen_host}:{self.client_ports[node]}",
+            f"--listen-peer={self.listen_host}:{self.peer_ports[node]}",
             f"--initial-cluster={members}",
+            *([] if self.listen_host == self.peer_host == self.client_host else advertised),
             *self.options,
         ]
 
@@ -400,15 +404,15 @@ class Etcd(Cluster):
     store = "etcd"
 
     def command(self, node):
-        peer = "http://127.0.0.1:{}".format
+        peer = f"http://{self.peer_host}:{{}}".format
         members = ",".join(f"n{n + 1}={peer(self.peer_ports[n])}" for n in self.nodes)
         return [
             self.binary,
             f"--name=n{node + 1}",
             f"--data-dir={self.data_dir(node)}",
-            f"--listen-client-urls=http://{self.endpoint(node)}",
+            f"--listen-client-urls=http://{self.listen_host}:{self.client_ports[node]}",
             f"--advertise-client-urls=http://{self.endpoint(node)}",
-            f"--listen-peer-urls={peer(self.peer_ports[node])}",
+            f"--listen-peer-urls=http://{self.listen_host}:{self.peer_ports[node]}",
             f"--initial-advertise-peer-urls={peer(self.peer_ports[node])}",
             f"--initial-cluster={members}",
             "--initial-cluster-state=new",

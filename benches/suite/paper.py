@@ -62,7 +62,7 @@ PUT_BYTES_PER_SECOND = 1.5e9
 LOAD_STEPS = 20
 # YCSB tables: one with the keys to read, and one for the keys that the measured puts add.
 READ_KEYS, NEW_KEYS = "r", "w"
-# Keys of the transactions: few enough that most writes are updates. With 128 clients, 6 % have a conflict.
+# Keys of the transactions. With 128 clients, 6 % have a conflict.
 TXN_KEYS = 2000
 
 ENGINES = ["nezha-nogc", "original", "original-synced", "pasv", "dwisckey"]
@@ -182,7 +182,8 @@ class Suite(Stage):
             # Each phase of puts has its own table, so that all its keys are new.
             properties = {"keys": keys, "table": READ_KEYS} if op == "get" else {"table": NEW_KEYS + one}
             if op == "txn":
-                # The driver knows the revisions of only the keys that it has created.
+                # The driver reads the revisions of these keys before it starts.
+                self.fill(cluster, turn.size, 0, TXN_KEYS, table="t")
                 op, cluster.driver, properties = "overwrite", "etcd-txn", {"keys": TXN_KEYS, "table": "t"}
             result = self.load(cluster, op, turn.size, clients, seconds, **properties)
             measured["ops"][name] = figures_of(result)

@@ -22,6 +22,11 @@ class Results:
     def of_kind(self, kind):
         return [line for line in self.lines if line.get("kind") == kind]
 
+    def disk(self):
+        """Describes the measured disk: the emulated one of the plan, or else that of the last run."""
+        lines = self.of_kind("plan") + self.of_kind("facts")[::-1]
+        return next((line["disk"] for line in lines if "disk" in line), "unknown")
+
     def check(self, fixed):
         """Raises Failed if the results in the file were measured with other values of these options."""
         for plan in self.of_kind("plan"):
@@ -75,7 +80,7 @@ def cpu_model():
 
 
 def disk_of(path):
-    """Returns device and file system of `path`."""
+    """Returns device and file system of `path`, and whether it has a journal, which makes syncs slower."""
     here = str(pathlib.Path(path).resolve())
     with open("/proc/mounts") as lines:
         mounts = [line.split() for line in lines]
@@ -84,7 +89,18 @@ def disk_of(path):
         return "unknown"
     # If a directory has several mounts, the last one is visible.
     mount = max(reversed(within), key=lambda m: len(m[1]))
-    return f"{mount[0]} {mount[2]}"
+    return f"{mount[0]} {mount[2]} {journal_of(mount[1], mount[2])}"
+
+
+def journal_of(mount_point, file_system):
+    """Returns words that state whether a mounted file system has a journal."""
+    has_journal = {"xfs": True, "tmpfs": False}.get(file_system)
+    number = os.stat(mount_point).st_dev
+    device = pathlib.Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}").resolve().name
+    journal_task = pathlib.Path("/sys/fs/ext4", device, "journal_task")
+    if journal_task.exists():
+        has_journal = journal_task.read_text().strip() != "<none>"
+    return {True: "with a journal", False: "without a journal", None: "(journal unknown)"}[has_journal]
 
 
 def version_of(binary):

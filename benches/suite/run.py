@@ -14,12 +14,13 @@ sys.dont_write_bytecode = True
 
 import paper
 import watch
+from cloud import comparison
 from clusters import ROOT, Failed, run_script, say
 from results import Results, machine_facts
 from scale import many_keys, steps
 
 # The module of each mode. A module has MODES, FIXED, METHOD, `add_options`, `measure` and `tables_of`.
-BENCHMARKS = {mode: module for module in (paper, steps, many_keys, watch) for mode in module.MODES}
+BENCHMARKS = {mode: module for module in (paper, comparison, steps, many_keys, watch) for mode in module.MODES}
 
 
 def measure(options):
@@ -34,6 +35,7 @@ def measure(options):
     finally:
         for table in benchmark.tables_of(results):
             print(table.markdown(), flush=True)
+        print(f"\nDisk: {results.disk()}", flush=True)
 
 
 def report(options):

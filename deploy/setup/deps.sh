@@ -244,6 +244,7 @@ install_test() {
     need iproute2 has ip
     need nftables has nft
     need e2fsprogs has mkfs.ext4
+    need xfsprogs has mkfs.xfs
     need mount has losetup
     need procps exists /bin/kill
     install_packages "to cut networks and to mount disks"

@@ -11,7 +11,7 @@ def write(results, tables, method, directory):
     directory.mkdir(parents=True, exist_ok=True)
     figures = Figures(results.lines)
     fixed = figures.plan["fixed"]
-    summary = []
+    summary = [f"Disk: {results.disk()}."]
     if short := figures.short_phases():
         summary.append(f"{len(short)} phases took less than ten seconds, such as {', '.join(short[:3])}.")
         summary.append("Raise --seconds, --volume or --ycsb-volume before you publish their results.")

@@ -17,6 +17,8 @@ use tonic_types::StatusExt;
 /// etcd answers a scan with one message: enough for 100 values of 1 MiB.
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Number of keys in one page of the initial list.
+const LIST_PAGE_KEYS: i64 = 10_000;
 
 type Revisions = Arc<Mutex<HashMap<Bytes, i64>>>;
 
@@ -67,7 +69,32 @@ impl EtcdDriver {
                 revisions: revisions.clone(),
             }));
         }
+        if let (Some(driver), Some(revisions)) = (drivers.first_mut(), revisions) {
+            driver.list_revisions(&revisions).await?;
+        }
         Ok(drivers)
+    }
+
+    /// Reads the revisions of all keys, as the API server does at its start. Otherwise, the first write of
+    /// each existing key would have a conflict.
+    async fn list_revisions(&mut self, revisions: &Revisions) -> Result<(), Error> {
+        let options = GetOptions::new()
+            .with_from_key()
+            .with_keys_only()
+            .with_limit(LIST_PAGE_KEYS);
+        let mut start = vec![0];
+        loop {
+            let page = self.stub().get(start, Some(options.clone())).await?;
+            for row in page.kvs() {
+                revisions
+                    .lock()
+                    .insert(Bytes::copy_from_slice(row.key()), row.mod_revision());
+            }
+            match page.kvs().last() {
+                Some(last) if page.more() => start = [last.key(), &[0]].concat(),
+                _ => return Ok(()),
+            }
+        }
     }
 
     fn stub(&mut self) -> &mut KvClient {

@@ -1,0 +1,1 @@
+"""Nezha and etcd on the emulated disks and links of a cloud."""

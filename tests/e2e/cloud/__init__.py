@@ -1,0 +1,1 @@
+"""Tests of the mechanisms that make slow disks and distant clients fast."""
