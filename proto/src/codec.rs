@@ -10,19 +10,18 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
-use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, encoded_len_varint, skip_field};
+use prost::encoding::encoded_len_varint;
 use prost::{DecodeError, Message};
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 use crate::etcd::TxnRequest;
+use crate::field_count::{Nesting, TXN_SUBMESSAGES};
 use crate::v1::ImportRequest;
 use crate::{SUBMESSAGES_MAX, errors};
 
-// Numbers of the fields that lead to lists: `success` and `failure` of a transaction, and `request_txn` of
-// their operations. The users and roles of an import have the numbers of `success` and `failure`.
-const OF_TXN: &[u32] = &[2, 3];
-const OF_OPERATION: &[u32] = &[4];
+/// Maximum number of fields in a request with one value. Clients send fewer than 20.
+const VALUE_REQUEST_FIELDS_MAX: usize = 1024;
 
 /// The path of a method with requests `Q` and responses `A`. `build.rs` defines one for each method.
 pub struct Method<Q, A>(pub &'static str, PhantomData<fn(Q) -> A>);
@@ -96,15 +95,27 @@ pub type Decode<T = AnyMessage> = fn(&mut dyn Buf) -> Result<T, Status>;
 /// Decodes all of `buffer`, which must be contiguous for a request.
 ///
 /// Errors: INTERNAL without details for a malformed message, as in tonic. INVALID_REQUEST for a transaction
-/// or an import with more than [`SUBMESSAGES_MAX`] submessages. Other requests of clients have no lists, or a
-/// low limit on their size.
+/// or an import with more than [`SUBMESSAGES_MAX`] submessages, and for a request with one value and more
+/// than 1,024 fields. Other requests of clients have a low limit on their size.
 pub fn decode<M: Message + Default + 'static>(buffer: &mut dyn Buf) -> Result<M, Status> {
     let with_lists = [TypeId::of::<TxnRequest>(), TypeId::of::<ImportRequest>()];
     if buffer.remaining() > SUBMESSAGES_MAX && with_lists.contains(&TypeId::of::<M>()) {
-        let count = count_txn_submessages(buffer.chunk(), SUBMESSAGES_MAX);
+        let count = TXN_SUBMESSAGES.count(buffer.chunk(), SUBMESSAGES_MAX);
         check_submessages(count.map_err(|error| errors::invalid_request("message", &error.to_string()))?)?;
     }
-    M::decode(buffer).map_err(|error| Status::internal(error.to_string()))
+    let malformed = |error: DecodeError| Status::internal(error.to_string());
+    if buffer.remaining() > VALUE_REQUEST_FIELDS_MAX
+        && let Some(nesting) = Nesting::of_value_request(TypeId::of::<M>())
+    {
+        let count = nesting
+            .count(buffer.chunk(), VALUE_REQUEST_FIELDS_MAX)
+            .map_err(malformed)?;
+        if count > VALUE_REQUEST_FIELDS_MAX {
+            let text = format!("has more than {VALUE_REQUEST_FIELDS_MAX} fields; send each field once");
+            return Err(errors::invalid_request("message", &text).into());
+        }
+    }
+    M::decode(buffer).map_err(malformed)
 }
 
 /// Codec that encodes an [`AnyMessage`], and decodes with a function.
@@ -197,23 +208,35 @@ pub fn check_submessages(count: usize) -> Result<(), errors::CallError> {
     Ok(())
 }
 
-/// Counts the submessages in an encoded transaction. Stops when the count exceeds `limit`.
-pub fn count_txn_submessages(txn: &[u8], limit: usize) -> Result<usize, DecodeError> {
-    let (mut count, mut messages) = (0_usize, vec![(txn, OF_TXN)]);
-    while let Some((mut rest, nested)) = messages.pop() {
-        while !rest.is_empty() && count <= limit {
-            let (number, wire_type) = decode_key(&mut rest)?;
-            let start = rest;
-            skip_field(wire_type, number, &mut rest, DecodeContext::default())?;
-            count = count.saturating_add(1);
-            if wire_type == WireType::LengthDelimited && nested.contains(&number) {
-                let mut content = start
-                    .get(..start.len().saturating_sub(rest.len()))
-                    .unwrap_or_default();
-                decode_varint(&mut content)?;
-                messages.push((content, if nested == OF_TXN { OF_OPERATION } else { OF_TXN }));
+#[cfg(test)]
+mod tests {
+    use prost::encoding::bytes::encode;
+    use tonic::Code;
+
+    use super::*;
+    use crate::v1::PipelineRequest;
+
+    /// Regression: puts with a million unknown fields each caused an election.
+    #[test]
+    fn a_request_with_one_value_cannot_have_many_fields() {
+        // Returns the error for a pipelined request with `content` in this path of field numbers.
+        let error_of = |path: &[u32], content: &Vec<u8>| {
+            let message = path.iter().rev().fold(content.clone(), |inner, number| {
+                let mut outer = Vec::new();
+                encode(*number, &inner, &mut outer);
+                outer
+            });
+            decode::<PipelineRequest>(&mut &message[..])
+                .err()
+                .map(|status| status.code())
+        };
+        let unknown_fields = [0x78, 0].repeat(2000);
+        let group = [&[0x7b][..], &unknown_fields, &[0x7c]].concat();
+        for content in [&unknown_fields, &group] {
+            for path in [&[][..], &[3], &[3, 3], &[4, 2], &[5], &[6]] {
+                assert_eq!(error_of(path, content), Some(Code::InvalidArgument), "{path:?}");
             }
+            assert_eq!(error_of(&[3, 2], content), None, "the value of a put");
         }
     }
-    Ok(count)
 }

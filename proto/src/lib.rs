@@ -7,6 +7,7 @@ pub mod chunks;
 #[doc(hidden)]
 pub mod codec;
 pub mod errors;
+pub mod field_count;
 #[doc(hidden)]
 pub mod import;
 mod messages;

@@ -1,16 +1,18 @@
 //! Finds the requests that are too expensive to decode on an async worker.
 //!
-//! The cost of a transaction depends on the number of its submessages, which is known only when it is
-//! complete. A transaction with few submessages costs as much as a put of its size.
+//! The cost of a transaction depends on the number of its fields, which is known only when it is
+//! complete. A transaction with few fields costs as much as a put of its size.
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use bytes::Bytes;
-use nezha_api::codec::count_txn_submessages;
+use nezha_api::field_count::{Nesting, TXN_FIELDS, TXN_SUBMESSAGES};
 
 /// Size of the prefix of a gRPC message: compression flag and length.
 pub const PREFIX_BYTES: usize = 5;
 /// Maximum number of submessages in a cheap transaction.
 const CHEAP_SUBMESSAGES_MAX: usize = 256;
+/// Maximum number of fields in a cheap transaction, including those of its submessages.
+const CHEAP_FIELDS_MAX: usize = 8 * CHEAP_SUBMESSAGES_MAX;
 /// Maximum size of a cheap transaction, in bytes; etcd accepts 1.5 MiB. A copy of a larger one would cost
 /// more than a blocking thread.
 const CHEAP_TXN_BYTES_MAX: usize = 2 << 20;
@@ -56,10 +58,11 @@ impl DecodeCost {
             std::mem::take(received).into()
         };
         let txn = message.get(PREFIX_BYTES..).unwrap_or_default();
-        *self = match count_txn_submessages(txn, CHEAP_SUBMESSAGES_MAX) {
-            Ok(..=CHEAP_SUBMESSAGES_MAX) => Self::Cheap,
-            _ => Self::Expensive,
-        };
+        let is_within =
+            |nesting: &Nesting, limit| nesting.count(txn, limit).is_ok_and(|count| count <= limit);
+        let is_cheap =
+            is_within(&TXN_SUBMESSAGES, CHEAP_SUBMESSAGES_MAX) && is_within(&TXN_FIELDS, CHEAP_FIELDS_MAX);
+        *self = if is_cheap { Self::Cheap } else { Self::Expensive };
         Some(message)
     }
 }

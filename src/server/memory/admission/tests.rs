@@ -195,11 +195,19 @@ async fn a_stream_lets_other_tasks_run_before_each_compressed_message() {
 /// Regressions: small transactions with 16,000 empty comparisons each caused an election, and a transaction
 /// with one long value needed twice the CPU time of a put.
 #[tokio::test]
-async fn a_transaction_is_expensive_only_if_it_has_many_submessages() {
+async fn a_transaction_is_expensive_only_if_it_has_many_fields() {
     let many = [0x0a, 0].repeat(1000);
-    let one = [&[0x0a, 0x80, 0x80, 0x04][..], &[0; 64 << 10]].concat();
+    // One comparison of 64 KiB: with a long value, or with many short fields.
+    let comparison = |content: &[u8]| [&[0x0a, 0x80, 0x80, 0x04][..], content].concat();
+    let one = comparison(&[&[0x3a, 0xfc, 0xff, 0x03][..], &[0; (64 << 10) - 4]].concat());
+    let many_inside = comparison(&[0x08, 0].repeat(32 << 10));
     let many_at_the_end = [&one[..], &many].concat();
-    for (txn, is_expensive) in [(one, false), (many, true), (many_at_the_end, true)] {
+    for (txn, is_expensive) in [
+        (one, false),
+        (many, true),
+        (many_at_the_end, true),
+        (many_inside, true),
+    ] {
         let message = [prefix(txn.len() as u32), txn].concat();
         for frame_bytes in [3, 16 << 10, message.len()] {
             let mut body = body(&account(), BodyKind::Unary, &message, frame_bytes, true);

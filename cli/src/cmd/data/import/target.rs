@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures::future::select_ok;
 use futures::{TryStreamExt, stream};
-use nezha_api::codec::count_txn_submessages;
 use nezha_api::errors::Reason;
 use nezha_api::etcd::{KeyValue, RangeRequest};
+use nezha_api::field_count::TXN_SUBMESSAGES;
 use nezha_api::import::KeysHash;
 use nezha_api::v1::{
     ImportLease, ImportRequest, ImportResponse, ImportRole, ImportStep, ImportUser, StatusResponse,
@@ -133,7 +133,8 @@ impl<'a> ImportTarget<'a> {
             name: role.name,
             permissions: role.permissions,
         }));
-        if count_txn_submessages(&last.encode_to_vec(), SUBMESSAGES_MAX)
+        if TXN_SUBMESSAGES
+            .count(&last.encode_to_vec(), SUBMESSAGES_MAX)
             .is_ok_and(|count| count >= SUBMESSAGES_MAX)
         {
             let text = "too many users and roles: limit about 25,000 users or 100,000 permissions";

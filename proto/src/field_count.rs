@@ -1,0 +1,82 @@
+//! Counts the fields of an encoded request without decoding it.
+//!
+//! The cost of decoding grows with the number of fields, and a megabyte can hold half a million of them.
+//! Protobuf allows this in any message, because a field may be unknown or occur more than once.
+#![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
+
+use std::any::TypeId;
+
+use prost::DecodeError;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+
+use crate::{etcd, v1};
+
+/// The submessages whose fields count as well, by their field numbers.
+pub struct Nesting(&'static [(u32, &'static Nesting)]);
+
+static FLAT: Nesting = Nesting(&[]);
+
+/// Counts the comparisons and operations of a transaction, but not their fields. The users and roles of an
+/// import have the numbers of `success` and `failure`.
+pub static TXN_SUBMESSAGES: Nesting = Nesting(&[(2, &OPERATION_SUBMESSAGES), (3, &OPERATION_SUBMESSAGES)]);
+static OPERATION_SUBMESSAGES: Nesting = Nesting(&[(4, &TXN_SUBMESSAGES)]);
+
+/// Counts all fields of a transaction. The numbers 6 and 7 are the keys and leases of an import.
+pub static TXN_FIELDS: Nesting = Nesting(&[
+    (1, &FLAT),
+    (2, &OPERATION),
+    (3, &OPERATION),
+    (6, &FLAT),
+    (7, &FLAT),
+]);
+static OPERATION: Nesting = Nesting(&[(1, &FLAT), (2, &FLAT), (3, &FLAT), (4, &TXN_FIELDS)]);
+
+static PUT: Nesting = Nesting(&[(3, &FLAT)]);
+static DELETE: Nesting = Nesting(&[(2, &FLAT)]);
+static PIPELINE: Nesting = Nesting(&[(3, &PUT), (4, &DELETE), (5, &FLAT), (6, &FLAT)]);
+static PROCLAIM: Nesting = Nesting(&[(1, &FLAT)]);
+
+impl Nesting {
+    /// Returns the nesting of a request that has no list, but may be as large as a value; `None` for all
+    /// other messages.
+    pub(crate) fn of_value_request(message: TypeId) -> Option<&'static Nesting> {
+        let requests = [
+            (TypeId::of::<v1::PutRequest>(), &PUT),
+            (TypeId::of::<v1::DeleteRequest>(), &DELETE),
+            (TypeId::of::<v1::PipelineRequest>(), &PIPELINE),
+            (TypeId::of::<etcd::PutRequest>(), &FLAT),
+            (TypeId::of::<etcd::CampaignRequest>(), &FLAT),
+            (TypeId::of::<etcd::ProclaimRequest>(), &PROCLAIM),
+        ];
+        requests
+            .into_iter()
+            .find_map(|(request, nesting)| (request == message).then_some(nesting))
+    }
+
+    /// Counts the fields of `message`. Stops when the count exceeds `limit`. Errors: it is malformed.
+    pub fn count(&self, message: &[u8], limit: usize) -> Result<usize, DecodeError> {
+        let mut count = 0_usize;
+        let mut messages = vec![(message, self)];
+        while let Some((mut rest, nesting)) = messages.pop() {
+            while !rest.is_empty() && count <= limit {
+                let (number, wire_type) = decode_key(&mut rest)?;
+                count = count.saturating_add(1);
+                if matches!(wire_type, WireType::StartGroup | WireType::EndGroup) {
+                    // `skip_field` would visit all fields of the group without counting them.
+                    continue;
+                }
+                let start = rest;
+                skip_field(wire_type, number, &mut rest, DecodeContext::default())?;
+                let nested = nesting.0.iter().find(|(nested, _)| *nested == number);
+                if let (WireType::LengthDelimited, Some((_, inner))) = (wire_type, nested) {
+                    let mut content = start
+                        .get(..start.len().saturating_sub(rest.len()))
+                        .unwrap_or_default();
+                    decode_varint(&mut content)?;
+                    messages.push((content, inner));
+                }
+            }
+        }
+        Ok(count)
+    }
+}
