@@ -20,7 +20,7 @@ use super::peer_call::{self, PeerCallError, cut_off};
 use super::relay::Relay;
 use super::write_stream;
 use crate::memory::admission::{FORWARDED_WINDOW_BYTES, PermitSlot};
-use crate::memory::{Admitted, Limit, Purpose, Reply, UNCOUNTED_BYTES_MAX};
+use crate::memory::{Admitted, Limit, Purpose, Reply, Slot, UNCOUNTED_BYTES_MAX};
 use crate::node_state::{Readiness, Responder};
 
 /// Forwards calls to the leader.
@@ -74,7 +74,7 @@ impl Forwarder {
                 limits.acquire(Limit::ForwardedCalls, 1).await,
             )
         };
-        let _slots = call
+        let (bytes_slot, _call_slot) = call
             .wait_for("the earlier calls of this connection", slots)
             .await?;
         let info = self.responder.leader_info();
@@ -109,6 +109,9 @@ impl Forwarder {
         let response = self.wait_response(leader, access, call, sending).await?;
         self.responder
             .log_slow_forward(call.arrived, sent, &leader.endpoint);
+        if let Some(bytes_slot) = bytes_slot.filter(|_| access == Access::LeaderWrite) {
+            self.release_after_apply(bytes_slot);
+        }
         let mut header = Vec::new();
         if call.is_etcd {
             // In etcd, the header (always field 1) names the member that the client has called. Protobuf
@@ -125,6 +128,18 @@ impl Forwarder {
             let _ = tokio::time::timeout(wait, Box::pin(self.raft.read_barrier())).await;
         }
         Ok(Admitted(response, slot.take()))
+    }
+
+    /// Releases the slot of a large write in the background, when this member has applied the write. The
+    /// other members can commit without this one. A client could otherwise write faster than this member
+    /// replicates, until the reads of all its clients fail.
+    fn release_after_apply(&self, slot: Slot) {
+        let raft = self.raft.clone();
+        tokio::spawn(async move {
+            // A member that cannot catch up still forwards writes.
+            let _ = tokio::time::timeout(raft.timing().leader_wait(), raft.read_barrier()).await;
+            drop(slot);
+        });
     }
 
     async fn wait_response(

@@ -24,7 +24,8 @@ pub enum Limit {
     RelayedCalls,
     /// Calls that are forwarded to the leader.
     ForwardedCalls,
-    /// Bytes that the large ones of these calls send before the leader admits them.
+    /// Bytes that the large ones of these calls send before the leader admits them. A write keeps them until
+    /// this member has applied it.
     ForwardedBytes,
     /// Bytes that these calls have on the stream that all connections share. Further calls use their own
     /// streams, so that the writes of other clients do not wait behind them.

@@ -26,7 +26,7 @@ use crate::harness::random;
 use stage::Stage;
 
 /// Cases that each run includes, because they once stopped the calls of other clients or leaked memory.
-const REGRESSIONS: [&str; 7] = [
+const REGRESSIONS: [&str; 8] = [
     "zero-window grpc /grpc.reflection.v1.ServerReflection/ServerReflectionInfo file follower",
     "cancels grpc /v3lockpb.Lock/Lock waiter follower",
     "unread-socket json-http1 /v3/watch idle follower",
@@ -34,6 +34,7 @@ const REGRESSIONS: [&str; 7] = [
     "zero-window grpc /etcdserverpb.KV/Range value leader",
     "zero-window grpc /etcdserverpb.KV/Range range leader",
     "stalled-large grpc /etcdserverpb.KV/Txn put leader",
+    "slow-reader grpc /v3electionpb.Election/Proclaim value follower",
 ];
 
 /// Number of cases after which a new cluster starts. The bound on the memory has no room for the memtables
