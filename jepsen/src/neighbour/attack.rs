@@ -1,6 +1,7 @@
 //! The ways in which the bad neighbour misbehaves, and the bodies that it sends.
 
 use std::fmt;
+use std::time::Duration;
 
 use anyhow::Result;
 use bytes::Bytes;
@@ -97,6 +98,8 @@ pub struct Attack {
     pub protocol: Protocol,
     /// How it misbehaves.
     pub way: Way,
+    /// Delay of its responses to HTTP/2 pings. A delay earns a larger flow-control window.
+    pub pong_delay: Duration,
 }
 
 /// The body of a call.
@@ -121,6 +124,7 @@ impl Attack {
             path,
             protocol,
             way,
+            pong_delay: Duration::ZERO,
         };
         Way::ALL.into_iter().filter(applies).map(attack).collect()
     }

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use nezha_transport::{Http2Stream, TlsConnector};
@@ -77,6 +77,9 @@ pub struct Http2Connection {
     sendable: BTreeSet<u32>,
     /// The calls that have received data.
     responded: BTreeSet<u32>,
+    pong_delay: Duration,
+    /// The server's pings that have no response yet, with the time of their arrival.
+    pings: VecDeque<(Instant, BytesMut)>,
 }
 
 impl Http2Connection {
@@ -114,6 +117,8 @@ impl Http2Connection {
             calls: BTreeMap::new(),
             sendable: BTreeSet::new(),
             responded: BTreeSet::new(),
+            pong_delay: Duration::ZERO,
+            pings: VecDeque::new(),
         })
     }
 
@@ -163,6 +168,16 @@ impl Http2Connection {
         put_frame(&mut self.output, PING, 0, 0, &[0; 8]);
     }
 
+    /// Delays the responses to pings, so that the server takes this client for a distant one.
+    pub(super) fn delay_pongs(&mut self, delay: Duration) {
+        self.pong_delay = delay;
+    }
+
+    /// Returns the server's window for a new call, in bytes.
+    pub(super) fn initial_window(&self) -> i64 {
+        self.initial_window
+    }
+
     /// Returns the server's limit of open calls. It closes a connection that often exceeds it.
     pub(super) fn calls_max(&self) -> usize {
         self.calls_max
@@ -193,6 +208,7 @@ impl Http2Connection {
             put_number_frame(&mut self.output, WINDOW_UPDATE, 0, FRAME_BYTES_MAX as u32);
         }
         loop {
+            self.respond_to_pings();
             self.fill_output();
             self.input.reserve(BUFFER_BYTES);
             let is_reading = self.receiving != Window::Unread || self.responded.is_empty();
@@ -214,6 +230,15 @@ impl Http2Connection {
                     self.receive_frames()?;
                 }
             }
+        }
+    }
+
+    fn respond_to_pings(&mut self) {
+        while let Some((_, payload)) = self
+            .pings
+            .pop_front_if(|(arrived, _)| arrived.elapsed() >= self.pong_delay)
+        {
+            put_frame(&mut self.output, PING, ACK, 0, &payload);
         }
     }
 
@@ -258,7 +283,7 @@ impl Http2Connection {
                     self.responded.insert(id);
                 }
                 SETTINGS if flags & ACK == 0 => self.apply_settings(&payload),
-                PING if flags & ACK == 0 => put_frame(&mut self.output, PING, ACK, 0, &payload),
+                PING if flags & ACK == 0 => self.pings.push_back((Instant::now(), payload)),
                 WINDOW_UPDATE if id == 0 => self.window += i64::from(payload.get_u32()),
                 WINDOW_UPDATE => self.widen(id, payload.get_u32().into()),
                 GOAWAY => {

@@ -39,6 +39,8 @@ pub struct Activity {
     pub disconnects: usize,
     /// The error of the last of these connections.
     pub last_error: String,
+    /// Largest flow-control window that the member has granted to new calls, in bytes.
+    pub window_bytes_max: i64,
 }
 
 /// A running bad neighbour. It stops when it is dropped.
@@ -155,6 +157,7 @@ impl Attacker {
             _ => Window::Open,
         };
         let mut connection = Http2Connection::open(&self.address, self.tls.as_ref(), window).await?;
+        connection.delay_pongs(self.attack.pong_delay);
         let (path, is_grpc) = (self.attack.http_path(), self.attack.protocol == Protocol::Grpc);
         let is_endless = is_grpc && self.attack.request.is_stream();
         let ends = !is_endless && !way.is_stalled();
@@ -185,7 +188,7 @@ impl Attacker {
             // A ping must not count as progress. It also reveals that an unread socket was closed.
             connection.ping();
             let received = connection.exchange(TICK).await?;
-            self.activity.borrow_mut().received_bytes += received;
+            self.record_exchange(received, connection.initial_window());
             calls.retain(|&id, data| {
                 match way {
                     Way::Cancels => connection.cancel(id),
@@ -200,6 +203,12 @@ impl Attacker {
                 connection.is_open(id)
             });
         }
+    }
+
+    fn record_exchange(&self, received_bytes: usize, window_bytes: i64) {
+        let mut activity = self.activity.borrow_mut();
+        activity.received_bytes += received_bytes;
+        activity.window_bytes_max = activity.window_bytes_max.max(window_bytes);
     }
 
     /// Makes one call on a new connection.

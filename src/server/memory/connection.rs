@@ -153,6 +153,11 @@ impl Connection {
         self.counts[count as usize].fetch_max(value, Ordering::Relaxed);
     }
 
+    /// Lowers a counter to at most `value`.
+    pub fn lower(&self, count: Count, value: u64) {
+        self.counts[count as usize].fetch_min(value, Ordering::Relaxed);
+    }
+
     pub(super) fn subtract(&self, count: Count, amount: u64) {
         self.counts[count as usize].fetch_sub(amount, Ordering::Relaxed);
     }

@@ -60,6 +60,7 @@ impl UploadWindow {
     /// Calls `send` if the client needs a new setting, and returns whether one was sent. `send` must return
     /// false until the client has acknowledged the previous setting.
     pub fn update(&mut self, account: &Account, send: impl FnOnce(u32) -> bool) -> bool {
+        self.reduce_allowance(account);
         let mut bytes = self.target_bytes(account);
         if bytes > self.bytes && Instant::now() < self.may_grow_at {
             bytes = self.bytes;
@@ -82,6 +83,14 @@ impl UploadWindow {
         }
         self.bytes = bytes;
         true
+    }
+
+    /// Lets the allowance follow the unread input down, once the client uses the initial window again.
+    fn reduce_allowance(&self, account: &Account) {
+        let is_initial = self.bytes == self.limits.stream_window_bytes && !self.is_shrinking;
+        if is_initial && account.get(Count::InputAllowance) > 0 {
+            account.lower(Count::InputAllowance, account.get(Count::Input));
+        }
     }
 
     /// Returns the window that the distance needs and the memory allows. It is a power of two, so that it
@@ -156,6 +165,24 @@ mod tests {
         tokio::time::sleep(Duration::from_secs(1)).await;
         let _unread = account.count_input(3 * MIB).unwrap();
         assert!(account.count_input(MIB).is_ok());
+    }
+
+    /// Regression: a connection kept its largest allowance until it was closed.
+    #[tokio::test(start_paused = true)]
+    async fn the_allowance_ends_with_the_grown_window() {
+        let (account, mut window) = connection(256 * MIB, 50);
+        assert!(window.update(&account, |bytes| bytes == 4 << 20));
+        let unread = account.count_input(MIB).unwrap();
+        let _all_memory = account.charge(Purpose::Response, 256 * MIB);
+        assert!(window.update(&account, |bytes| bytes == 256 << 10));
+        assert!(window.update(&account, |_| true), "the decrease is acknowledged");
+        assert_eq!(account.get(Count::InputAllowance), ALLOWANCE_BYTES_MAX);
+
+        window.update(&account, |_| true);
+        assert_eq!(account.get(Count::InputAllowance), MIB);
+        drop(unread);
+        window.update(&account, |_| true);
+        assert_eq!(account.get(Count::InputAllowance), 0);
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,5 +1,7 @@
-//! Goal: a bad neighbour also hurts no other client if the members are far apart and its member lags.
-//! Method: relays delay all messages between members, and strace delays the syncs of a follower.
+//! Goal: a bad neighbour also hurts no other client if the members are far apart and its member lags, or if
+//! it has the large flow-control window of a distant client.
+//! Method: relays delay all messages between members, and strace delays the syncs of a follower. The
+//! neighbour delays its responses to pings.
 
 use std::time::Duration;
 
@@ -32,4 +34,22 @@ fn a_neighbour_at_a_distant_slow_follower_hurts_no_other_client() {
         }
     };
     network.inside(|| block_on(check())).unwrap();
+}
+
+#[test]
+fn a_neighbour_with_a_grown_window_hurts_no_other_client() {
+    let lists = [
+        "stalled-large grpc /etcdserverpb.KV/Put",
+        "zero-window grpc /nezha.v1.PipelineService/Pipeline put",
+    ];
+    block_on(async {
+        let mut stage = Stage::start().await;
+        for mut case in lists.into_iter().flat_map(named) {
+            case.attack.pong_delay = 3 * DELAY;
+            match stage.check(&case).await {
+                Ok(summary) => println!("{case}: {summary}"),
+                Err(error) => panic!("{case}: {error:#}\n{}", stage.log_tails()),
+            }
+        }
+    });
 }

@@ -29,6 +29,9 @@ pub const GROWTH_BYTES_MAX: u64 =
 const IDLE_BYTES_MAX: u64 = MIB;
 const LEASE_BYTES_MAX: u64 = 1 << 10;
 
+/// Flow-control window of the calls of a near client.
+const INITIAL_WINDOW_BYTES: i64 = 256 << 10;
+
 /// Number of values of 1 MiB below `large/`: enough for a streamed response.
 const LARGE_VALUES: usize = 8;
 /// An attack lasts at least for the first time. It continues up to the second one while a member grows.
@@ -102,6 +105,10 @@ impl Stage {
         let activity = neighbour.stop()?;
         let (durations, growth) = observed.with_context(|| format!("{activity:?}"))?;
         ensure!(activity.calls > 0, "the neighbour made no call: {activity:?}");
+        ensure!(
+            case.attack.pong_delay.is_zero() || activity.window_bytes_max > INITIAL_WINDOW_BYTES,
+            "the window of a distant neighbour has not grown: {activity:?}"
+        );
         self.wait_for_release().await?;
         let slowest = durations.iter().max().unwrap();
         Ok(format!(
