@@ -24,9 +24,9 @@ BENCH_OPTIONS ?=
 BENCH_DIR := $(CURDIR)/target/bench
 # Results file of a benchmark.
 BENCH_OUTPUT ?= $(BENCH_DIR)/$@.jsonl
-# Options and results file of `make bench-cloud`, also as a part of `make bench`.
+# Options and results file of `make bench-cloud`, also as a part of `make bench`. Each BENCH_OUTPUT has its own file.
 CLOUD_OPTIONS ?=
-CLOUD_OUTPUT ?= $(BENCH_DIR)/cloud.jsonl
+CLOUD_OUTPUT ?= $(if $(filter file,$(origin BENCH_OUTPUT)),$(BENCH_DIR)/cloud.jsonl,$(basename $(BENCH_OUTPUT))-cloud.jsonl)
 
 # Image that `make up` builds and compose.yaml runs.
 export NEZHA_IMAGE ?= nezha:dev
@@ -56,8 +56,8 @@ help:
 	@echo "make test-systems test with Kubernetes, PostgreSQL, Prometheus, a browser, etcd's own tests and the package"
 	@echo "make test-all     run all tests with the programs as they ship (takes hours; continues after an interruption)"
 	@echo "make coverage     list the lines of src/raft/, src/store/, vlog/ and gc/ that no test runs (needs conda, 45 minutes)"
-	@echo "make verify       check formatting, lints, licences and crate dependencies; changes no source file"
-	@echo "make fix          format the code, apply the fixes of clippy, and generate the references of options and of the gRPC API"
+	@echo "make verify       check formatting, lints (clippy, ruff, shellcheck), rustdoc, licences and crate dependencies; changes no source file"
+	@echo "make fix          format the Rust code, apply the fixes of clippy and ruff, and generate the references of options and of the gRPC API"
 	@echo "make jepsen       inject faults into clusters for HOURS=n (1) and check the responses to clients (needs root)"
 	@echo "make jepsen-bugs  check that the fault tests find each planted bug (needs root)"
 	@echo "make sim          simulate clusters with SEEDS=n (10000) random seeds; each run is reproducible"
@@ -113,6 +113,7 @@ fix: deps-lint
 	deploy/package/options.sh write target/debug
 	deploy/setup/deps.sh grpc_python
 	target/grpc-python/bin/python proto/reference.py >docs/using/grpc-reference.md
+	if deploy/setup/deps.sh ruff; then target/ruff/bin/ruff check --fix; fi
 
 # The optimized kvd and kvctl, in target/release.
 build: deps-build
@@ -156,7 +157,7 @@ TARGET ?=
 fuzz: deps-build
 	tests/fuzz/run.sh "$$((60 * $(MINUTES)))" $(TARGET)
 
-# Continues an interrupted run. To start again, remove BENCH_OUTPUT.
+# Continues an interrupted run. To start again, remove BENCH_OUTPUT, and for `make bench` also CLOUD_OUTPUT.
 bench bench-short paper paper-short scale:
 	benches/suite/run.py $@ --output "$(BENCH_OUTPUT)" $(BENCH_OPTIONS)
 	deploy/setup/python.sh benches/suite/run.py report "$(BENCH_OUTPUT)"

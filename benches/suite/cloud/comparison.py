@@ -95,14 +95,15 @@ class Comparison(Stage):
 def measure(options, results, fixed):
     if unknown := set(options.cases) - CASES.keys():
         raise Failed(f"unknown cases: {', '.join(unknown)}; choose from {', '.join(CASES)}")
-    # The download needs the network of the machine.
-    options.etcd = options.etcd or find_etcd(options.work_dir / "cache")
     results.plan(fixed, disk=f"emulated, {options.file_system} with a journal")
     try:
+        # The download needs the network of the machine.
+        options.etcd = options.etcd or find_etcd(options.work_dir / "cache")
         devices.isolate()
         with emulation(CASES["put-1"], options.file_system):
             pass
     except (OSError, Failed) as error:
+        say(f"leaving out the disks and distances of a cloud: {error}")
         results.add("omitted", reason=str(error))
         return
     comparison = Comparison(options)
@@ -110,9 +111,27 @@ def measure(options, results, fixed):
         for name in options.cases:
             for store in STORES if repetition % 2 == 0 else reversed(STORES):
                 if repetition not in turns_of(results, name, store):
-                    figures = comparison.turn(CASES[name], store)
-                    results.add("cloud", case=name, store=store, repetition=repetition, **figures)
-                    say(f"repetition {repetition + 1}, {name}, {store}: {number(figures['rate'])} per second")
+                    run_turn(comparison, results, name, store, repetition)
+
+
+def run_turn(comparison, results, case, store, repetition):
+    """Records the figures of a turn, or its failure. The next run repeats a failed turn."""
+    name = f"repetition {repetition + 1}, {case}, {store}"
+    try:
+        figures = comparison.turn(CASES[case], store)
+    except Failed as failure:
+        results.add("cloud-failure", case=case, store=store, repetition=repetition, reason=str(failure))
+        say(f"{name}: FAILED: {failure}")
+        return
+    results.add("cloud", case=case, store=store, repetition=repetition, **figures)
+    say(f"{name}: {number(figures['rate'])} per second")
+
+
+def failure_tables(results):
+    """Returns a table of the turns that have failed, if there are any."""
+    rows = [[line["case"], line["store"], str(line["repetition"] + 1), line["reason"]] for line in results.of_kind("cloud-failure")]
+    note = "The figures do not include these attempts. The same command repeats the turns that have no result."
+    return [Table("Failed turns", note, ["case", "store", "repetition", "error"], rows)] if rows else []
 
 
 def turns_of(results, case, store):
@@ -135,11 +154,11 @@ def tables_of(results):
             rows.append([case.title, str(case.clients), ratio.text(), *("; ".join(map(number, pair)) for pair in medians)])
     if rows:
         note = "Cells with two figures have those of Nezha and of etcd. Written bytes are those of one member's disk."
-        return [Table(title, note, ["case", "clients", "Nezha over etcd", *figures], rows)]
+        return [Table(title, note, ["case", "clients", "Nezha over etcd", *figures], rows), *failure_tables(results)]
     if omitted := results.of_kind("omitted"):
-        note = "These measurements were left out. The emulation needs root, FUSE, TUN, loop devices, ip and mkfs."
+        note = "These measurements were left out. They need etcd, root, FUSE, TUN, loop devices, ip and mkfs."
         return [Table(title, note, ["error"], [[omitted[-1]["reason"]]])]
-    return []
+    return failure_tables(results)
 
 
 def add_options(add, _mode):

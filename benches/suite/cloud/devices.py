@@ -52,7 +52,7 @@ FIXED_REPLIES = {
 
 def run(command, *paths):
     """Runs a command whose last arguments are `paths`, and returns its output."""
-    done = subprocess.run([*command.split(), *paths], capture_output=True, text=True)
+    done = subprocess.run([*command.split(), *paths], capture_output=True, text=True, check=False)
     if done.returncode != 0:
         raise Failed(f"{command}: {done.stderr.strip()}")
     return done.stdout.strip()
