@@ -200,8 +200,7 @@ class Cluster:
         return self
 
     def execute(self, node):
-        log = open(self.directory / f"n{node + 1}.log", "ab")
-        with log:
+        with open(self.directory / f"n{node + 1}.log", "ab") as log:
             self.processes[node] = subprocess.Popen(
                 self.command(node),
                 # Nodes share the memory of this machine. etcd ignores this variable.
@@ -433,7 +432,7 @@ def find_etcd(cache):
             root = pathlib.Path(temporary, "root")
             script = ROOT / "deploy/setup/debian.sh"
             command = [script, "unpack-from", "trixie", root, "etcd-server", "etcd-client"]
-            done = subprocess.run(command, capture_output=True, text=True, timeout=300)
+            done = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
             if done.returncode != 0:
                 raise Failed(f"cannot download etcd from Debian 13: {(done.stdout + done.stderr)[-500:]}")
             try:

@@ -50,8 +50,6 @@ FIXED = (
     "seconds puts volume ycsb_volume keys_max clients load_clients scan_clients scan_length warmup memory_limit "
     "members history scan_volume scan_memory_limit"
 ).split()
-# Approximate size of the response to a put.
-ANSWER_BYTES = 16
 # Time limit for compactions and gc after a load, in seconds.
 BACKGROUND_LIMIT = 1800
 # Disk space of a node per byte of values: the Raft log, the values, and the output of a compaction or of gc.
@@ -296,30 +294,23 @@ class Suite(Stage):
         return {"failovers": times}
 
     def raw(self, turn):
-        """Measures the raw disk and an echo over loopback for these sizes."""
+        """Measures the raw disk for this size."""
         options = self.options
         group = plan.group_of(turn.size, options.clients)
         cached, direct = self.probe_disk(group), self.probe_disk(group, "--direct")
         disk = max(cached, direct, key=lambda probe: probe["mb_per_second"])
-        measured = {"group": group, "disk_mb": disk["mb_per_second"], "syncs": disk["syncs_per_second"]}
-        measured["disk_direct_mb"] = direct["mb_per_second"]
-        for kind in ("unary", "stream"):
-            arguments = ["--mode", kind, "--size", turn.size, "--answer-size", ANSWER_BYTES, "--warmup", 0]
-            arguments += ["--clients", options.clients, "--connections", options.connections]
-            try:
-                measured[f"echo_{kind}"] = self.probe("echo", *arguments)["ops_per_second"]
-            except Failed as failure:
-                # The share of the disk does not need this result.
-                say(f"echo: {str(failure).splitlines()[0]}")
-        return measured
+        return {
+            "group": group,
+            "disk_mb": disk["mb_per_second"],
+            "syncs": disk["syncs_per_second"],
+            "disk_direct_mb": direct["mb_per_second"],
+        }
 
     def probe_disk(self, size, *arguments):
         # The probe does not overwrite the files of an interrupted run.
         shutil.rmtree(self.work / "disk", ignore_errors=True)
-        return self.probe("disk", "--dir", self.work / "disk", "--size", size, "--writers", NODES, *arguments)
-
-    def probe(self, *arguments):
-        return self.json("kvctl", ["bench", *arguments, "--seconds", self.options.seconds, "--json"])
+        probe = ["bench", "disk", "--dir", self.work / "disk", "--size", size, "--writers", NODES]
+        return self.json("kvctl", [*probe, *arguments, "--seconds", self.options.seconds, "--json"])
 
 
 def has_gc(cluster):

@@ -7,6 +7,7 @@ import collections
 import contextlib
 import importlib.util
 import io
+import itertools
 import json
 import pathlib
 import tempfile
@@ -264,14 +265,12 @@ class Measured(unittest.TestCase):
             root = pathlib.Path(folder)
             own = root / "own"
             own.write_text("0::/a\n")
-            with self.assertRaisesRegex(Failed, "no memory controller"):
-                with memory_limit.MemoryLimit(1 << 30, root, own):
-                    pass
+            with self.assertRaisesRegex(Failed, "no memory controller"), memory_limit.MemoryLimit(1 << 30, root, own):
+                pass
             (root / "cgroup.controllers").write_text("cpu memory")
             self.assertEqual(memory_limit.candidates(root, own)[0], (root / "a", "memory.max"))
-            with self.assertRaisesRegex(Failed, "--memory-systems none"):
-                with memory_limit.MemoryLimit(1 << 30, root / "missing", own):
-                    pass
+            with self.assertRaisesRegex(Failed, "--memory-systems none"), memory_limit.MemoryLimit(1 << 30, root / "missing", own):
+                pass
 
 
 class Parts(unittest.TestCase):
@@ -296,7 +295,7 @@ class Parts(unittest.TestCase):
             if "run" in arguments:
                 self.cluster.written.return_value = [200]
             return json.dumps([{"job": self.jobs and self.jobs.pop()}])
-        values = dict(zip(arguments, arguments[1:]))
+        values = dict(itertools.pairwise(arguments))
         self.loads.append((values["--threads"], values.get("--members")))
         self.cluster.written.return_value = [100]
         result = dict.fromkeys("ops_per_second seconds bytes_put bytes_read client_cpu_seconds".split(), 100)

@@ -91,11 +91,6 @@ def scan_clients_of(options, size, length):
     return max(1, min(options.scan_clients, SCANNED_BYTES // (size * length)))
 
 
-def request_kind(system):
-    """Returns the kind of requests to a system: unary calls or a stream."""
-    return "stream" if system == "nezha" or ":" in system else "unary"
-
-
 def turn_of(record):
     """Returns the turn of a line of results."""
     return Turn(*(record[field.name] for field in dataclasses.fields(Turn)))

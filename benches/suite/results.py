@@ -66,7 +66,7 @@ def open_at_line_start(path):
     """Opens a file for appending. Adds a line break if the last line is torn."""
     path.parent.mkdir(parents=True, exist_ok=True)
     torn = path.exists() and path.stat().st_size > 0 and not path.read_bytes().endswith(b"\n")
-    file = open(path, "a")
+    file = open(path, "a")  # noqa: SIM115 (the caller closes the file)
     if torn:
         file.write("\n")
     return file
@@ -107,7 +107,7 @@ def version_of(binary):
     """Returns the first line of the binary's --version output. None if the binary does not exist."""
     if not pathlib.Path(binary).exists():
         return None
-    done = subprocess.run([binary, "--version"], capture_output=True, text=True, timeout=10)
+    done = subprocess.run([binary, "--version"], capture_output=True, text=True, timeout=10, check=False)
     return (done.stdout.strip().splitlines() or [""])[0]
 
 

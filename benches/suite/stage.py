@@ -94,6 +94,7 @@ class Stage:
                 text=True,
                 timeout=timeout,
                 preexec_fn=clusters.die_with_parent,
+                check=False,
             )
         except subprocess.TimeoutExpired:
             raise Failed(f"{program} {' '.join(words)}: timeout after {timeout} s") from None

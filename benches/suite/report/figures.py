@@ -150,14 +150,8 @@ class Figures:
 
     def share_of_disk(self, system, size, op="put"):
         """Returns the value bytes that all replicas write, as a share of what three raw writers sync."""
-        return self.share(system, size, of(op, "mb"), lambda raw: raw["disk_mb"] / NODES)
-
-    def share_of_echo(self, system, size, op, kind):
-        """Returns the throughput as a share of the throughput of an echo server without a store."""
-        return self.share(system, size, of(op, "rate"), lambda raw: raw[f"echo_{kind}"])
-
-    def share(self, system, size, read, limit):
-        reached, limits = self.values("sizes", system, size, read), self.values("sizes", RAW, size, limit)
+        reached = self.values("sizes", system, size, of(op, "mb"))
+        limits = self.values("sizes", RAW, size, lambda raw: raw["disk_mb"] / NODES)
         return Spread.of(reached[at] / limits[at] for at in reached.keys() & limits.keys() if limits[at])
 
 

@@ -1,6 +1,6 @@
 """Creates the tables of the results of paper.py, for the terminal and for the report."""
 
-from plan import ETCD_SYSTEMS, RAW, request_kind
+from plan import ETCD_SYSTEMS, RAW
 from report import claims
 from report.figures import Spread, Table, by_system, highest, latency, of, text_of
 from units import number, size_name
@@ -166,14 +166,12 @@ def cpu(figures, op):
 
 
 def raw_tables(figures):
-    """Returns tables with the limits of the raw disk and network, and the share that the systems reach."""
+    """Returns tables with the limits of the raw disk, and the share that the systems reach."""
     names = {
         "disk_mb": "disk, MB/s of three writers",
         "disk_direct_mb": "the same without the page cache",
         "syncs": "syncs/s of the faster way",
         "group": "bytes per sync",
-        "echo_unary": "unary echo/s",
-        "echo_stream": "streamed echo/s",
     }
     sizes = figures.sizes()
     limits = [
@@ -191,13 +189,6 @@ def raw_tables(figures):
         "Puts: share of the raw disk",
         "Value bytes times three replicas, divided by the bytes that three raw writers sync.",
         lambda system, size: text_of(figures.share_of_disk(system, size)),
-    )
-    yield by_system(
-        figures,
-        "Puts: share of an echo",
-        "Puts per second, divided by the throughput of a server without a store. It receives a stream for "
-        "nezha and the baselines, and unary calls for the other systems.",
-        lambda system, size: text_of(figures.share_of_echo(system, size, "put", request_kind(system))),
     )
 
 

@@ -72,7 +72,7 @@ class SingleStep(Step):
 
 class Segments(SingleStep):
     title = "One member with many segments"
-    kvd_options = ["--log-segment-bytes=1MiB"]
+    kvd_options = ("--log-segment-bytes=1MiB",)
     # Gc never sorts such long values, so the log segments stay.
     VALUE_BYTES = 64 * KIB
     # A segment ends only after a group, which has at most one put of each client.

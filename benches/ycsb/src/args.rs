@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use crate::{size::parse_size, workload::properties::parse_assignment};
 
-/// Run YCSB workloads, or measure the raw disk or the network.
+/// Run YCSB workloads, or measure the raw disk.
 #[derive(Debug, Clone, Args)]
 pub struct BenchArgs {
     /// What to run.
@@ -20,7 +20,6 @@ impl BenchArgs {
         match &mut self.command {
             BenchCommand::Ycsb(args) => args.json = true,
             BenchCommand::Disk(args) => args.json = true,
-            BenchCommand::Echo(args) => args.json = true,
         }
     }
 }
@@ -34,9 +33,6 @@ pub enum BenchCommand {
     /// Measure the raw disk: append records to files with an fdatasync after each.
     #[command(after_help = "Example:\n  kvctl bench disk --dir /var/lib/nezha")]
     Disk(DiskArgs),
-    /// Measure gRPC on loopback: send messages to a server that only answers them.
-    #[command(after_help = "Example:\n  kvctl bench echo --seconds 10")]
-    Echo(EchoArgs),
 }
 
 /// Consistency of reads.
@@ -187,56 +183,6 @@ pub struct DiskArgs {
     /// Bytes of each file, after which the writer starts again at its beginning.
     #[arg(long, value_name = "BYTES", default_value = "256MiB", value_parser = parse_size)]
     pub file_size: u64,
-    /// Print one JSON line instead of the table.
-    #[arg(long)]
-    pub json: bool,
-}
-
-/// The kind of gRPC call that carries the messages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum EchoMode {
-    /// One unary call for each message.
-    Unary,
-    /// One bidirectional stream for each connection.
-    Stream,
-}
-
-impl EchoMode {
-    /// The name used on the command line and in reports.
-    pub fn name(self) -> &'static str {
-        match self {
-            EchoMode::Unary => "unary",
-            EchoMode::Stream => "stream",
-        }
-    }
-}
-
-/// Arguments of `echo`.
-#[derive(Debug, Clone, Args)]
-pub struct EchoArgs {
-    /// Kind of gRPC call.
-    #[arg(long, value_enum, default_value = "unary")]
-    pub mode: EchoMode,
-    /// Bytes of each message.
-    #[arg(long, value_name = "BYTES", default_value = "1KiB", value_parser = parse_value_size)]
-    pub size: u64,
-    /// Bytes of each response [default: those of the message]
-    #[arg(long, value_name = "BYTES", value_parser = parse_value_size)]
-    pub answer_size: Option<u64>,
-    /// Messages in flight, spread over the connections.
-    #[arg(long, value_name = "N", default_value_t = 128)]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=100_000))]
-    pub clients: u32,
-    /// HTTP/2 connections, no more than clients.
-    #[arg(long, value_name = "N", default_value_t = 4)]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=1024))]
-    pub connections: u32,
-    /// Length of the measurement, in seconds.
-    #[arg(long, value_name = "S", default_value_t = 5.0, value_parser = parse_some_seconds)]
-    pub seconds: f64,
-    /// Seconds of warm-up before the measurement.
-    #[arg(long, value_name = "S", default_value_t = 1.0, value_parser = parse_seconds)]
-    pub warmup: f64,
     /// Print one JSON line instead of the table.
     #[arg(long)]
     pub json: bool,

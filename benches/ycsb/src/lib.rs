@@ -1,4 +1,4 @@
-//! Load generator that runs YCSB's core workloads, and probes of the raw disk and the network.
+//! Load generator that runs YCSB's core workloads, and a probe of the raw disk.
 //!
 //! `kvctl bench` parses [`BenchArgs`] and calls [`run`]. The program `ycsb` adds a [`Driver`] for etcd and
 //! calls [`Benchmark::run`]. It is a crate of its own, because etcd's client needs protoc.
@@ -12,10 +12,10 @@
 mod all;
 mod args;
 mod benchmark;
+mod disk_probe;
 mod driver;
 mod errors;
 mod histogram;
-mod probes;
 mod report;
 mod runner;
 mod size;
@@ -32,7 +32,6 @@ use futures::future::LocalBoxFuture;
 use nezha_client::ClientOptions;
 
 use crate::args::BenchCommand;
-use crate::probes::{disk, echo};
 
 /// Runs one benchmark command against `endpoints` (`host:port`, or with `http://`) and prints its report on
 /// stdout. `options` configure the clients of Nezha.
@@ -57,10 +56,9 @@ async fn run_command(args: BenchArgs, endpoints: Vec<String>, options: ClientOpt
             let drivers = NezhaDriver::connect(&benchmark.args, &benchmark.endpoints, options)?;
             benchmark.run(drivers).await.context("YCSB failed")
         }
-        BenchCommand::Disk(disk) => tokio::task::spawn_blocking(move || disk::run(&disk))
+        BenchCommand::Disk(disk) => tokio::task::spawn_blocking(move || disk_probe::run(&disk))
             .await
             .context("the disk probe panicked")?
             .context("cannot run the disk probe"),
-        BenchCommand::Echo(echo) => echo::run(&echo).await.context("cannot run the echo probe"),
     }
 }

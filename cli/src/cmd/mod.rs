@@ -105,7 +105,7 @@ pub enum Command {
     Clients(admin::clients::ClientsArgs),
     /// Show or change the log level of each endpoint
     LogLevel(admin::log_level::LogLevelArgs),
-    /// Benchmark the cluster, a disk or the network
+    /// Benchmark the cluster or a disk
     #[command(after_help = bench::EXAMPLES)]
     Bench(nezha_ycsb::BenchArgs),
     /// List, add, promote, update and remove members

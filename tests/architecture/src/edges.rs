@@ -26,7 +26,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("nezha-ycsb", "support client api"),
     ("nezha-ycsb-etcd", "ycsb support client"),
     ("nezha-baselines", "nezha store gc vlog"),
-    ("nezha-micro", "store vlog api"),
     ("nezha-checker", ""),
     ("nezha-jepsen", "checker status support client api transport"),
     (
