@@ -3,6 +3,7 @@
 Under the workloads of the fault harness, two of three members are upgraded and go back, and then all are upgraded. In the mixed
 cluster each version leads, sends a snapshot to the other one, and is killed. The history is checked after each step.
 This build has the feature level of the release, or the next one. With the same level, the whole cluster goes back at the end.
+With the next one, a new cluster of the release imports an etcd snapshot, as docs/operating/upgrades.md describes.
 """
 
 import filecmp
@@ -13,17 +14,18 @@ import subprocess
 
 import clusters
 from clusters import ROOT, say, wait_for
-from e2e.support import PROGRAMS, SEED, run
+from e2e.support import PROGRAMS, SEED, etcd_tool, run
 
 # Number of revisions that the clients write between two changes of the cluster.
 REVISIONS = 500
+KEYS_FOR_THE_WAY_BACK = 20
 
 
 class MixedCluster(clusters.Nezha):
     """Three members under load. `versions` has the folder of the programs of each member."""
 
     # Small segments, so that gc runs on the files of both versions.
-    options = ["--log-segment-bytes=1MiB"]
+    options = ("--log-segment-bytes=1MiB",)
 
     def __init__(self, release, directory):
         super().__init__("", directory)
@@ -88,6 +90,22 @@ class MixedCluster(clusters.Nezha):
         return {status[field] for status in json.loads(self.kvctl("status", "-w", "json"))["members"]}
 
 
+def go_back_by_import(cluster, scratch):
+    """Moves the keys of `cluster` to a new cluster of the release."""
+    for number in range(KEYS_FOR_THE_WAY_BACK):
+        cluster.kvctl("put", f"back/{number}", str(number) * 1000)
+    snapshot = scratch / "etcd.db"
+    run(etcd_tool("etcdctl"), f"--endpoints={cluster.endpoint(0)}", "snapshot", "save", snapshot)
+    # The workloads still change their own keys.
+    keys = cluster.kvctl("scan", "back/")
+    assert len(keys.splitlines()) == KEYS_FOR_THE_WAY_BACK
+    with MixedCluster(cluster.release, scratch / "back") as back:
+        back.kvctl("import", "--file", snapshot, version=cluster.release)
+        assert back.kvctl("scan", "back/", version=cluster.release) == keys
+        assert back.kvctl("get", "step", version=cluster.release) == cluster.kvctl("get", "step")
+        back.kvctl("check", "replicas", version=cluster.release)
+
+
 def test_a_mixed_cluster_serves_and_upgrades(scratch):
     release = pathlib.Path(subprocess.check_output([ROOT / "tests/e2e/releases/build.sh"], text=True).strip())
     # Both report the same version until the next release.
@@ -117,3 +135,5 @@ def test_a_mixed_cluster_serves_and_upgrades(scratch):
             if new_level == old_level:
                 cluster.install(release, cluster.nodes)
                 cluster.check(clients, "all back on the release")
+            else:
+                go_back_by_import(cluster, scratch)
