@@ -81,10 +81,17 @@ struct ConnectionState {
     /// Number of the connection: a late error of an old connection must not close the new one.
     generation: u64,
     connection: Option<Arc<Connection>>,
-    last_failure: Option<(Instant, String)>,
+    last_failure: Option<DialFailure>,
     /// Delays the next replacement of a connection to another member. An address that several members
     /// advertise, such as that of a balancer, never becomes right.
     misdirected: Penalty,
+}
+
+/// A failed attempt to connect.
+#[derive(Clone)]
+struct DialFailure {
+    at: Instant,
+    cause: String,
 }
 
 impl Endpoint {
@@ -178,7 +185,7 @@ impl Endpoint {
             if let Some(open) = self.open_connection(&mut state) {
                 return Ok(open);
             }
-            if let Some((at, cause)) = &state.last_failure
+            if let Some(DialFailure { at, cause }) = &state.last_failure
                 && *at >= requested_at
             {
                 return Err(cause.clone());
@@ -204,13 +211,14 @@ impl Endpoint {
         if let Some(open) = self.open_connection(&mut state) {
             return Ok(open);
         }
-        let (this, last_failure) = (self.clone(), state.last_failure.clone());
+        let this = self.clone();
+        let last_failure = state.last_failure.clone();
         let dialing = tokio::spawn(async move {
             let open = this.dial(&mut state).await?;
             this.penalty.lock().until = None;
             Ok(open)
         });
-        if let Some((_, cause)) = last_failure {
+        if let Some(DialFailure { cause, .. }) = last_failure {
             return Err(cause);
         }
         let wait = timeout.min(self.connect_timeout / UNVERIFIED_WAIT_DIVISOR);
@@ -223,11 +231,15 @@ impl Endpoint {
     /// Opens a connection within the connect timeout, and records the result in `state`.
     async fn dial(&self, state: &mut ConnectionState) -> Result<(Arc<Connection>, u64), String> {
         let dialed = self.dialer.connect(self.transport.clone()).await;
-        let channel = dialed
-            .map_err(|error| cause_of(&error))
-            .inspect_err(|cause| state.last_failure = Some((Instant::now(), cause.clone())))?;
+        let channel = dialed.map_err(|error| cause_of(&error)).inspect_err(|cause| {
+            state.last_failure = Some(DialFailure {
+                at: Instant::now(),
+                cause: cause.clone(),
+            });
+        })?;
         let channel = MemberChannel::with_shared_cluster(channel, self.cluster_id.clone());
-        let (transferred, user) = (self.transferred.clone(), self.credentials.clone());
+        let transferred = self.transferred.clone();
+        let user = self.credentials.clone();
         let connection = Arc::new(Connection::new(channel, transferred, self.pipelined, user));
         state.generation += 1;
         state.connection = Some(connection.clone());
@@ -240,7 +252,8 @@ impl Endpoint {
         if self.responder() != 0 || self.is_identifying.swap(true, Ordering::Relaxed) {
             return;
         }
-        let (this, timeout) = (self.clone(), self.connect_timeout);
+        let this = self.clone();
+        let timeout = self.connect_timeout;
         tokio::spawn(async move {
             if let Ok((connection, _)) = this.connect(timeout).await {
                 // This call needs no login.

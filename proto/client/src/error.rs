@@ -5,6 +5,27 @@ use bytes::Bytes;
 use nezha_api::errors::{ApiError, Reason};
 
 /// Error of a client call.
+///
+/// # Reads
+///
+/// The client retries a read until [`ClientOptions::timeout`](crate::ClientOptions::timeout).
+///
+/// - [`ClientError::Unavailable`]: no member has served the request in time.
+/// - [`ClientError::Refused`]: the server has rejected the request, for example because the user lacks a
+///   permission. [`ClientError::reason`] returns the reason, such as `PERMISSION_DENIED`.
+/// - [`ClientError::Malformed`]: the response lacks its header. This error indicates a bug in the server.
+///
+/// # Writes
+///
+/// A write has the errors of a read, and has had no effect after [`ClientError::Unavailable`] or
+/// [`ClientError::Refused`]. After [`ClientError::OutcomeUnknown`], it may still take effect: read the key
+/// before you repeat the write, or use [`Client::put_if`](crate::Client::put_if).
+///
+/// # Calls to one member
+///
+/// A call with an `endpoint` argument has the errors of a read, but the client does not retry it. It fails
+/// with [`ClientError::InvalidEndpoint`] if the argument is not `host:port`. Some calls that change the
+/// member can also fail with [`ClientError::OutcomeUnknown`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {

@@ -34,6 +34,7 @@
 //!   client also uses the addresses that the members advertise, if it can reach them.
 //! - Errors state the cause for each endpoint.
 #![forbid(unsafe_code)]
+#![warn(clippy::missing_errors_doc)]
 
 mod api;
 mod call;
@@ -94,8 +95,10 @@ impl Client {
     /// Creates a client for `endpoints` (`host:port` each), which connects on first use. If one of them
     /// starts with `https://`, all connections use TLS, by default with the CAs of the operating system.
     ///
-    /// Errors: [`ClientError::InvalidEndpoint`] if an endpoint is invalid or the list is empty;
-    /// [`ClientError::Tls`].
+    /// # Errors
+    ///
+    /// - [`ClientError::InvalidEndpoint`]: an endpoint is invalid, or the list is empty.
+    /// - [`ClientError::Tls`]: the client cannot load the certificates.
     pub fn connect<E: AsRef<str>>(
         endpoints: impl IntoIterator<Item = E>,
         mut options: ClientOptions,

@@ -30,8 +30,10 @@ pub struct Credentials(AuthenticateRequest);
 impl Credentials {
     /// Creates the credentials of the user `name`.
     pub fn new(name: impl Into<String>, password: impl Into<String>) -> Credentials {
-        let (name, password) = (name.into(), password.into());
-        Credentials(AuthenticateRequest { name, password })
+        Credentials(AuthenticateRequest {
+            name: name.into(),
+            password: password.into(),
+        })
     }
 }
 
@@ -49,8 +51,14 @@ pub(crate) struct Login {
     token: Arc<Mutex<HeaderValue>>,
     /// When the token was received; `None` if a login is necessary.
     logged_in_at: Mutex<Option<Instant>>,
-    /// The last error, which applies to calls that start up to this time. Locked during a login.
-    failure: tokio::sync::Mutex<Option<(Instant, Status)>>,
+    /// The last error. Locked during a login.
+    failure: tokio::sync::Mutex<Option<LoginFailure>>,
+}
+
+struct LoginFailure {
+    /// The error applies to calls that start up to this time.
+    until: Instant,
+    status: Status,
 }
 
 impl Login {
@@ -77,7 +85,7 @@ impl Login {
         let mut failure = self.failure.lock().await;
         match &*failure {
             _ if !self.is_due() => return Ok(()),
-            Some((until, status)) if started <= *until => return Err(status.clone()),
+            Some(LoginFailure { until, status }) if started <= *until => return Err(status.clone()),
             _ => {}
         }
         let token = self.request_token().await.inspect_err(|status| {
@@ -85,7 +93,10 @@ impl Login {
                 Code::Unauthenticated | Code::InvalidArgument => REJECTION_LIFETIME,
                 _ => Duration::ZERO,
             };
-            *failure = Some((Instant::now() + lifetime, status.clone()));
+            *failure = Some(LoginFailure {
+                until: Instant::now() + lifetime,
+                status: status.clone(),
+            });
         })?;
         *self.token.lock() = token;
         on_new_token();

@@ -9,14 +9,14 @@ use tokio::time::Instant;
 
 use super::call::{HasHeader, ResponseFuture, TOKEN_RETRIES_MAX, required_header};
 use super::retry::{AttemptError, CallKind, classify, needs_new_connection, timeout_error};
-use super::rpc::UnaryRequest;
+use super::rpc::{MemberIdentity, UnaryRequest};
 use super::{Client, ClientError, EndpointFailure};
 
 /// The member that serves these calls.
 #[derive(Default)]
 pub(crate) struct Addressee {
-    /// The ids of its cluster and of the member.
-    ids: OnceLock<(u64, u64)>,
+    /// Set by the caller, or by the first response.
+    ids: OnceLock<MemberIdentity>,
     /// Replaces the endpoint of each call.
     via: Option<String>,
 }
@@ -27,7 +27,10 @@ impl Client {
     ///
     /// The clone sends these calls to `via` if it is set, instead of their `endpoint`.
     pub fn for_member(&self, cluster_id: u64, member_id: u64, via: Option<String>) -> Client {
-        let ids = (cluster_id, member_id).into();
+        let ids = OnceLock::from(MemberIdentity {
+            cluster_id,
+            member_id,
+        });
         self.with_addressee(Addressee { ids, via })
     }
 
@@ -39,8 +42,7 @@ impl Client {
 
     /// Returns the id of the member of such a clone, if it is known.
     pub fn member_id(&self) -> Option<u64> {
-        let (_, member_id) = self.addressee.as_ref()?.ids.get()?;
-        Some(*member_id)
+        Some(self.addressee.as_ref()?.ids.get()?.member_id)
     }
 
     fn with_addressee(&self, addressee: Addressee) -> Client {
@@ -72,7 +74,10 @@ impl Client {
         // The client ignores the leader in this header, because the endpoint may belong to any cluster.
         let header = required_header(&endpoint, &mut response)?;
         if let Some(addressee) = addressee {
-            let _ = addressee.ids.set((header.cluster_id, header.node_id));
+            let _ = addressee.ids.set(MemberIdentity {
+                cluster_id: header.cluster_id,
+                member_id: header.node_id,
+            });
         }
         self.sync_if_due();
         Ok((header, response))

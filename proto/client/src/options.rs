@@ -7,6 +7,22 @@ use super::error::EndpointFailure;
 use super::login::Credentials;
 
 /// Options of a [`Client`](super::Client).
+///
+/// # Examples
+///
+/// ```no_run
+/// use std::time::Duration;
+/// use nezha_client::{Client, ClientOptions, Credentials};
+///
+/// # async fn example() -> Result<(), nezha_client::ClientError> {
+/// let mut options = ClientOptions::default();
+/// options.timeout = Duration::from_secs(30);
+/// options.credentials = Some(Credentials::new("alice", "secret"));
+/// let client = Client::connect(["https://kv1:7379", "https://kv2:7379"], options)?;
+/// client.put("greeting", "hello").await?;
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Clone, Debug)]
 pub struct ClientOptions {
     /// Timeout of a call with all its attempts. For a scan: of each chunk. For a watch: of starting and of

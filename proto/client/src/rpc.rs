@@ -41,8 +41,15 @@ pub(crate) struct UnaryRequest {
     path: &'static str,
     pub(crate) message: AnyMessage,
     decode: Decode,
-    /// The ids of the cluster and of the member that must serve it.
-    pub(crate) addressee: Option<(u64, u64)>,
+    /// The member that must serve the request.
+    pub(crate) addressee: Option<MemberIdentity>,
+}
+
+/// Identifies a member across clusters.
+#[derive(Clone, Copy)]
+pub(crate) struct MemberIdentity {
+    pub(crate) cluster_id: u64,
+    pub(crate) member_id: u64,
 }
 
 impl UnaryRequest {
@@ -85,11 +92,11 @@ impl UnaryRequest {
                 .metadata_mut()
                 .insert_bin(WRITE_ID_HEADER, MetadataValue::from_bytes(&id.encode_to_vec()));
         }
-        if let Some((cluster_id, member_id)) = self.addressee {
+        if let Some(member) = self.addressee {
             request
                 .metadata_mut()
-                .insert(CLUSTER_ID_HEADER, cluster_id.into());
-            request.metadata_mut().insert(TO_HEADER, member_id.into());
+                .insert(CLUSTER_ID_HEADER, member.cluster_id.into());
+            request.metadata_mut().insert(TO_HEADER, member.member_id.into());
         }
         let is_unlimited = UNLIMITED_PATHS.iter().any(|prefix| self.path.starts_with(prefix));
         // The log entry in a backup is larger than its request.
@@ -101,7 +108,8 @@ impl UnaryRequest {
         let mut grpc = Grpc::new(channel.clone())
             .max_decoding_message_size(bytes_max)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let (path, codec) = (PathAndQuery::from_static(self.path), AnyCodec(self.decode));
+        let path = PathAndQuery::from_static(self.path);
+        let codec = AnyCodec(self.decode);
         Box::pin(async move {
             let ready = grpc.ready().await;
             ready.map_err(|error| Status::unknown(format!("Service was not ready: {error}")))?;

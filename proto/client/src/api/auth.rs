@@ -10,6 +10,12 @@ macro_rules! calls {
     ($($(#[$doc:meta])* $kind:ident $name:ident($($arg:ident: $ty:ty),*) -> $out:ty =
         $method:ident($request:expr);)*) => {
         $($(#[$doc])*
+        ///
+        /// # Errors
+        ///
+        /// [`ClientError::Unavailable`] or [`ClientError::Refused`], for example with the reason
+        /// `PERMISSION_DENIED`, `INVALID_AUTH_REQUEST` or `INVALID_AUTH_STATE`. A change can also fail with
+        /// [`ClientError::OutcomeUnknown`], like all [writes](ClientError#writes).
         pub async fn $name(&self, $($arg: $ty),*) -> Result<$out, ClientError> {
             self.call_unary(CallKind::$kind, AuthServiceMethods::$method, $request).await
         })*
@@ -18,7 +24,21 @@ macro_rules! calls {
 
 /// Users and roles. While authentication is on, a call needs the role root, unless it states otherwise.
 ///
-/// Errors: as [`Client::put`]; `PERMISSION_DENIED`, `INVALID_AUTH_REQUEST`, `INVALID_AUTH_STATE`.
+/// # Examples
+///
+/// ```no_run
+/// use nezha_client::etcd::{Permission, permission};
+///
+/// # async fn example(client: nezha_client::Client) -> Result<(), nezha_client::ClientError> {
+/// let (key, range_end) = nezha_client::prefix_range(b"orders/");
+/// let read_orders = Permission { perm_type: permission::Type::Read.into(), key, range_end };
+/// client.role_add("auditor").await?;
+/// client.role_grant_permission("auditor", read_orders).await?;
+/// client.user_add("alice", Some("secret")).await?;
+/// client.user_grant_role("alice", "auditor").await?;
+/// # Ok(())
+/// # }
+/// ```
 impl Client {
     calls! {
         /// Enables authentication. The user root must have the role root.

@@ -18,15 +18,53 @@ macro_rules! calls {
 }
 
 /// The calls of a backup to the member at `endpoint`. They are not retried, and the caller may repeat them.
+///
+/// # Examples
+///
+/// ```no_run
+/// use nezha_client::v1::GetPositionRequest;
+///
+/// # async fn example(client: nezha_client::Client) -> Result<(), nezha_client::ClientError> {
+/// // All calls of a backup must reach the same member, also behind a balancer.
+/// let source = client.for_first_responder();
+/// let (_, response) = source.get_position("kv1:7379", &GetPositionRequest::default()).await?;
+/// if let Some(position) = response.position {
+///     println!("the backup must include log index {}", position.index);
+/// }
+/// # Ok(())
+/// # }
+/// ```
 impl Client {
     calls! {
         /// Returns a position that includes all acknowledged writes.
+        ///
+        /// # Errors
+        ///
+        /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::InvalidEndpoint`], as for
+        /// all [calls to one member](ClientError#calls-to-one-member).
         get_position(v1::GetPositionRequest) -> v1::GetPositionResponse = GET_POSITION;
-        /// Starts a snapshot, or returns its next chunk. Errors: `INVALID_STATE` if it was aborted.
+        /// Starts a snapshot, or returns its next chunk.
+        ///
+        /// # Errors
+        ///
+        /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::InvalidEndpoint`], as for
+        /// all [calls to one member](ClientError#calls-to-one-member). The reason of a rejection is
+        /// `INVALID_STATE` if the snapshot was aborted.
         read_snapshot(v1::ReadSnapshotRequest) -> v1::ReadSnapshotResponse = READ_SNAPSHOT;
-        /// Returns applied log entries. Errors: `INVALID_STATE` if the first one is purged.
+        /// Returns applied log entries.
+        ///
+        /// # Errors
+        ///
+        /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::InvalidEndpoint`], as for
+        /// all [calls to one member](ClientError#calls-to-one-member). The reason of a rejection is
+        /// `INVALID_STATE` if the first entry is purged.
         read_log(v1::ReadLogRequest) -> v1::ReadLogResponse = READ_LOG;
         /// Records the progress of a backup in the cluster.
+        ///
+        /// # Errors
+        ///
+        /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::InvalidEndpoint`], as for
+        /// all [calls to one member](ClientError#calls-to-one-member).
         record_backup(v1::RecordBackupRequest) -> v1::RecordBackupResponse = RECORD_BACKUP;
     }
 }

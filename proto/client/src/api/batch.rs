@@ -16,21 +16,40 @@ impl Client {
     /// Writes many keys in concurrent batches. The last value of a key wins. The call is not atomic, unlike
     /// [`Client::transaction`].
     ///
-    /// Errors: [`ClientError::Incomplete`] after the first batch in which a put has failed.
+    /// # Errors
+    ///
+    /// [`ClientError::Incomplete`] after the first batch in which a put has failed. Its cause is the error of
+    /// that [write](ClientError#writes).
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(client: nezha_client::Client) -> Result<(), nezha_client::ClientError> {
+    /// let accounts = (0..1000).map(|number| (format!("account/{number}"), "100"));
+    /// client.put_many(accounts).await?;
+    /// let balances = client.get_many(["account/1", "account/2"]).await?;
+    /// assert_eq!(balances.len(), 2);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn put_many(
         &self,
         pairs: impl IntoIterator<Item = (impl Into<Bytes>, impl Into<Bytes>)>,
     ) -> Result<(), ClientError> {
-        let (mut pairs, mut written) = (pairs.into_iter().fuse(), 0);
+        let mut pairs = pairs.into_iter().fuse();
+        let mut written = 0;
         loop {
             // Concurrent puts of one key could take effect in any order.
-            let (mut batch, mut count, mut bytes) = (HashMap::<Bytes, Bytes>::new(), 0, 0);
+            let mut batch = HashMap::<Bytes, Bytes>::new();
+            let mut count = 0;
+            let mut bytes = 0;
             while batch.len() < BATCH_KEYS_MAX
                 && bytes < BATCH_BYTES_MAX
                 && let Some((key, value)) = pairs.next()
             {
                 let value = value.into();
-                (count, bytes) = (count + 1, bytes + value.len());
+                count += 1;
+                bytes += value.len();
                 batch.insert(key.into(), value);
             }
             if batch.is_empty() {
@@ -51,6 +70,10 @@ impl Client {
 
     /// Returns the values of many keys, in the order of `keys`. Each read is linearizable, but they may see
     /// different revisions, unlike those of [`Client::transaction`].
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`], as for all [reads](ClientError#reads).
     pub async fn get_many(
         &self,
         keys: impl IntoIterator<Item = impl Into<Bytes>>,

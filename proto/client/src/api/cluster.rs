@@ -23,11 +23,28 @@ impl MemberRef {
 
 impl Client {
     /// Lists the members, and adds their client addresses to the known endpoints.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`], as for all [reads](ClientError#reads).
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use nezha_client::MemberRef;
+    ///
+    /// # async fn example(client: nezha_client::Client) -> Result<(), nezha_client::ClientError> {
+    /// // Transfer leadership before a restart of the leader.
+    /// let (_, members) = client.member_list().await?;
+    /// if let Some(follower) = members.iter().find(|member| member.voter && !member.leader) {
+    ///     client.leader_transfer(Some(&MemberRef::Id(follower.id))).await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn member_list(&self) -> Result<(ResponseHeader, Vec<v1::Member>), ClientError> {
-        let (method, request) = (
-            ClusterServiceMethods::MEMBER_LIST,
-            v1::MemberListRequest { local: false },
-        );
+        let method = ClusterServiceMethods::MEMBER_LIST;
+        let request = v1::MemberListRequest { local: false };
         let (header, response) = self.call_with_header(CallKind::Read, method, request).await?;
         self.inner
             .pool
@@ -36,14 +53,17 @@ impl Client {
     }
 
     /// Lists the members as the member at `endpoint` knows them; works without a leader. Not retried.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::InvalidEndpoint`], as for all
+    /// [calls to one member](ClientError#calls-to-one-member).
     pub async fn member_list_from(
         &self,
         endpoint: &str,
     ) -> Result<(ResponseHeader, Vec<v1::Member>), ClientError> {
-        let (method, request) = (
-            ClusterServiceMethods::MEMBER_LIST,
-            v1::MemberListRequest { local: true },
-        );
+        let method = ClusterServiceMethods::MEMBER_LIST;
+        let request = v1::MemberListRequest { local: true };
         let (header, response) = self
             .call_endpoint(endpoint, CallKind::Read, method, request)
             .await?;
@@ -52,7 +72,10 @@ impl Client {
 
     /// Adds a learner with a new id.
     ///
-    /// Errors: as [`Client::put`]; `MEMBER_EXISTS` if the name is taken.
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
+    /// [writes](ClientError#writes). The reason of a rejection is `MEMBER_EXISTS` if the name is taken.
     pub async fn member_add(
         &self,
         name: &str,
@@ -70,7 +93,10 @@ impl Client {
 
     /// Adds a learner or a read replica with a new id.
     ///
-    /// Errors: as [`Client::member_add`].
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
+    /// [writes](ClientError#writes). The reason of a rejection is `MEMBER_EXISTS` if the name is taken.
     pub async fn member_add_with(&self, request: v1::MemberAddRequest) -> Result<v1::Member, ClientError> {
         let (_, response) = self
             .call_with_header(CallKind::Write, ClusterServiceMethods::MEMBER_ADD, request)
@@ -80,7 +106,11 @@ impl Client {
 
     /// Promotes a learner to a voter.
     ///
-    /// Errors: as [`Client::put`]; `INVALID_STATE` with the lag if the learner has not caught up.
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
+    /// [writes](ClientError#writes). The reason of a rejection is `INVALID_STATE` if the learner has not
+    /// caught up; the message states the lag.
     pub async fn member_promote(&self, member: &MemberRef) -> Result<(), ClientError> {
         let (id, name) = member.split();
         let request = v1::MemberPromoteRequest { id, name };
@@ -91,7 +121,10 @@ impl Client {
 
     /// Changes the recorded addresses of a member; an empty one stays unchanged.
     ///
-    /// Errors: as [`Client::put`].
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
+    /// [writes](ClientError#writes).
     pub async fn member_update(
         &self,
         member: &MemberRef,
@@ -113,7 +146,10 @@ impl Client {
 
     /// Removes a member. Its id is never reused.
     ///
-    /// Errors: as [`Client::put`].
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
+    /// [writes](ClientError#writes).
     pub async fn member_remove(&self, member: &MemberRef) -> Result<(), ClientError> {
         let (id, name) = member.split();
         let request = v1::MemberRemoveRequest { id, name };
@@ -125,7 +161,10 @@ impl Client {
     /// Transfers leadership to `target`, or to the most up-to-date voter, and returns the id of the new
     /// leader.
     ///
-    /// Errors: as [`Client::put`].
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
+    /// [writes](ClientError#writes).
     pub async fn leader_transfer(&self, target: Option<&MemberRef>) -> Result<u64, ClientError> {
         let (id, name) = target.map(MemberRef::split).unwrap_or_default();
         let request = v1::LeaderTransferRequest { id, name };

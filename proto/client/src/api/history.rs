@@ -9,7 +9,25 @@ use crate::{Client, ClientError};
 impl Client {
     /// Returns one page of the versions of a key, from the one at `revision` (0: the current one) backwards.
     ///
-    /// Errors: `REVISION_COMPACTED`, `REVISION_IN_FUTURE`.
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`], as for all [reads](ClientError#reads). The
+    /// reason of a rejection is `REVISION_COMPACTED` if the history no longer has the revision, and
+    /// `REVISION_IN_FUTURE` if it does not exist yet.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use nezha_client::Consistency;
+    ///
+    /// # async fn example(client: nezha_client::Client) -> Result<(), nezha_client::ClientError> {
+    /// for version in client.versions("config", 0).await?.versions {
+    ///     let read = client.get_at("config", version.revision, Consistency::Linearizable).await?;
+    ///     println!("revision {}: {:?}", version.revision, read.found.map(|found| found.value));
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn versions(
         &self,
         key: impl Into<Bytes>,
@@ -25,7 +43,10 @@ impl Client {
 
     /// Returns the revision that the store had at a time, in milliseconds since 1970.
     ///
-    /// Errors: `REVISION_COMPACTED` if the history starts later.
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`], as for all [reads](ClientError#reads). The
+    /// reason of a rejection is `REVISION_COMPACTED` if the history starts later.
     pub async fn revision_at(&self, time_ms: u64) -> Result<u64, ClientError> {
         let response = self.call_unary(
             CallKind::Read,
@@ -37,7 +58,11 @@ impl Client {
 
     /// Drops all revisions below `revision`, on all members.
     ///
-    /// Errors: as [`Client::put`]; `REVISION_COMPACTED` if they are already dropped; `REVISION_IN_FUTURE`.
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
+    /// [writes](ClientError#writes). The reason of a rejection is `REVISION_COMPACTED` if the revisions are
+    /// already dropped, and `REVISION_IN_FUTURE` if `revision` does not exist yet.
     pub async fn compact(&self, revision: u64) -> Result<CompactionResponse, ClientError> {
         let request = CompactionRequest {
             revision: i64::try_from(revision).unwrap_or(i64::MAX),

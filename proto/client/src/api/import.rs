@@ -12,6 +12,11 @@ use crate::{Client, ClientError};
 
 impl Client {
     /// Runs one step of an import. Repeats it if its outcome is unknown.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`]. The client retries a step like a
+    /// [read](ClientError#reads).
     #[doc(hidden)]
     pub async fn import(
         &self,
@@ -26,10 +31,33 @@ impl Client {
 /// [`Reason`](nezha_api::errors::Reason). The timeout limits only the start of a stream.
 #[doc(hidden)]
 impl Client {
+    /// Reads a range of keys.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`], as for all [reads](ClientError#reads).
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use nezha_client::etcd::RangeRequest;
+    ///
+    /// # async fn example(client: nezha_client::Client) -> Result<(), nezha_client::ClientError> {
+    /// let (key, range_end) = nezha_client::prefix_range(b"/registry/");
+    /// let request = RangeRequest { key, range_end, count_only: true, ..Default::default() };
+    /// println!("{} keys to import", client.etcd_range(request).await?.count);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn etcd_range(&self, request: etcd::RangeRequest) -> Result<etcd::RangeResponse, ClientError> {
         self.call_unary(CallKind::Read, KvMethods::RANGE, request).await
     }
 
+    /// Returns the ids of all leases.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`], as for all [reads](ClientError#reads).
     pub async fn etcd_leases(
         &self,
         request: etcd::LeaseLeasesRequest,
@@ -38,6 +66,11 @@ impl Client {
             .await
     }
 
+    /// Returns whether authentication is on.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`], as for all [reads](ClientError#reads).
     pub async fn etcd_auth_status(
         &self,
         request: etcd::AuthStatusRequest,
@@ -46,6 +79,11 @@ impl Client {
             .await
     }
 
+    /// Opens the stream of a snapshot.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`], as for all [reads](ClientError#reads).
     pub async fn etcd_snapshot(
         &self,
         request: etcd::SnapshotRequest,
@@ -60,6 +98,11 @@ impl Client {
         Ok(opening.await?.1)
     }
 
+    /// Opens a watch stream, which does not resume after a failure.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`], as for all [reads](ClientError#reads).
     pub async fn etcd_watch(
         &self,
         request: etcd::WatchRequest,

@@ -75,7 +75,23 @@ pub struct VersionedValue {
 impl Client {
     /// Writes one key. Returns when the write is durable on a majority.
     ///
-    /// Errors: [`ClientError::OutcomeUnknown`] if the write may or may not take effect.
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
+    /// [writes](ClientError#writes).
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(client: nezha_client::Client) -> Result<(), nezha_client::ClientError> {
+    /// client.put("user/1/name", "Ada").await?;
+    /// if let Some(name) = client.get("user/1/name").await? {
+    ///     println!("{}", String::from_utf8_lossy(&name));
+    /// }
+    /// client.delete("user/1/name").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn put(
         &self,
         key: impl Into<Bytes>,
@@ -86,7 +102,26 @@ impl Client {
 
     /// Writes one key if `condition` holds; see [`PutResult::succeeded`].
     ///
-    /// Errors: as [`Client::put`].
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
+    /// [writes](ClientError#writes).
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use nezha_client::Condition;
+    ///
+    /// # async fn example(client: nezha_client::Client) -> Result<(), nezha_client::ClientError> {
+    /// let created = client.put_if("job/7/owner", "worker-1", Condition::Absent).await?;
+    /// if created.succeeded {
+    ///     // The delete has no effect if another client has changed the key since.
+    ///     let unchanged = Condition::ModRevision(created.mod_revision);
+    ///     client.delete_if("job/7/owner", unchanged).await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn put_if(
         &self,
         key: impl Into<Bytes>,
@@ -98,7 +133,10 @@ impl Client {
 
     /// Writes one key that the server deletes when `lease` ends; see [`Client::lease_grant`].
     ///
-    /// Errors: as [`Client::put`].
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
+    /// [writes](ClientError#writes). The reason of a rejection is `LEASE_NOT_FOUND` if the lease has ended.
     pub async fn put_with_lease(
         &self,
         key: impl Into<Bytes>,
@@ -123,14 +161,20 @@ impl Client {
     /// Deletes one key. Returns when the delete is durable on a majority. Deleting an absent key is not an
     /// error.
     ///
-    /// Errors: as [`Client::put`].
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
+    /// [writes](ClientError#writes).
     pub async fn delete(&self, key: impl Into<Bytes>) -> Result<DeleteResult, ClientError> {
         self.delete_if(key, Condition::None).await
     }
 
     /// Deletes one key if `condition` holds; see [`DeleteResult::succeeded`].
     ///
-    /// Errors: as [`Client::put`].
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
+    /// [writes](ClientError#writes).
     pub async fn delete_if(
         &self,
         key: impl Into<Bytes>,
@@ -150,6 +194,10 @@ impl Client {
     }
 
     /// Returns the value of one key; `None` if it does not exist. The read is linearizable.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`], as for all [reads](ClientError#reads).
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClientError> {
         let read = self.get_versioned(key, Consistency::Linearizable).await?;
         Ok(read.found.map(|found| found.value))
@@ -157,6 +205,10 @@ impl Client {
 
     /// Reads one key with its revisions. Linearizable reads go to the leader, stale ones to the configured
     /// endpoints, round-robin.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`], as for all [reads](ClientError#reads).
     pub async fn get_versioned(
         &self,
         key: impl Into<Bytes>,
@@ -167,7 +219,11 @@ impl Client {
 
     /// Reads one key as it was at `revision`; 0: the current one.
     ///
-    /// Errors: `REVISION_COMPACTED`, `REVISION_IN_FUTURE`.
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`], as for all [reads](ClientError#reads). The
+    /// reason of a rejection is `REVISION_COMPACTED` if the history no longer has the revision, and
+    /// `REVISION_IN_FUTURE` if it does not exist yet.
     pub async fn get_at(
         &self,
         key: impl Into<Bytes>,
@@ -178,6 +234,10 @@ impl Client {
     }
 
     /// Reads the revisions, the version and the size of the value of one key, without the value.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`], as for all [reads](ClientError#reads).
     pub async fn get_metadata(
         &self,
         key: impl Into<Bytes>,
@@ -187,6 +247,10 @@ impl Client {
     }
 
     /// Returns one page of the children of a prefix.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`], as for all [reads](ClientError#reads).
     pub async fn list_children(
         &self,
         request: v1::ListChildrenRequest,
@@ -198,7 +262,11 @@ impl Client {
 
     /// Checks whether the member at `endpoint` serves linearizable reads, by reading `key`. Not retried.
     ///
-    /// Errors: the member is unreachable, is still catching up, or knows no leader with a majority.
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::InvalidEndpoint`], as for all
+    /// [calls to one member](ClientError#calls-to-one-member). The check fails if the member is unreachable,
+    /// is still catching up, or knows no leader with a majority.
     pub async fn check_linearizable_read(
         &self,
         endpoint: &str,

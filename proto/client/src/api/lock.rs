@@ -16,6 +16,29 @@ use crate::{ClientError, Condition};
 ///
 /// A paused process can lose the lock at any time, and notices it too late. Protect writes to the store with
 /// [`Lock::fence`], and writes to other systems with [`Lock::fencing_token`].
+///
+/// # Examples
+///
+/// ```no_run
+/// use nezha_client::etcd::{RequestOp, TxnRequest};
+///
+/// # async fn example(client: nezha_client::Client) -> Result<(), nezha_client::ClientError> {
+/// # async fn build_report() -> String { String::new() }
+/// let session = client.session(10).await?;
+/// let lock = session.lock("locks/report").await?;
+/// let report = tokio::select! {
+///     report = build_report() => report,
+///     cause = lock.lost() => return Err(cause),
+/// };
+/// // The put takes effect only if the session still owns the lock.
+/// let publish = TxnRequest::when([lock.fence()], [RequestOp::put("report", report)]);
+/// if !client.txn(publish).await?.succeeded {
+///     eprintln!("lock lost: the report was not published");
+/// }
+/// session.close().await?;
+/// # Ok(())
+/// # }
+/// ```
 #[must_use = "the owner must stop its work when `Lock::lost` returns"]
 pub struct Lock<'a> {
     session: &'a Session,
@@ -59,6 +82,14 @@ impl Session {
     /// Calls on the same session do not exclude each other. After an error or a canceled call, the session
     /// may stay in the queue of the lock: call [`Session::unlock`], or close the session. After
     /// [`ClientError::OutcomeUnknown`], it may join the queue later, so only closing it is safe.
+    ///
+    /// # Errors
+    ///
+    /// - [`ClientError::LockLost`]: the key of this session was deleted while it waited.
+    /// - [`ClientError::SessionEnded`]: the lease has ended.
+    /// - [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for
+    ///   all [writes](ClientError#writes). [`ClientError::Unavailable`] occurs only at
+    ///   [`ClientOptions::deadline`](crate::ClientOptions::deadline).
     pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<Lock<'_>, ClientError> {
         let prefix = [name.as_ref(), b"/"].concat();
         let key = self.lock_key(name.as_ref());
@@ -76,6 +107,12 @@ impl Session {
     }
 
     /// Releases the lock `name`, or leaves its queue. The other keys and locks of the session stay.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
+    /// [writes](ClientError#writes). The session retries during an outage, until
+    /// [`ClientOptions::deadline`](crate::ClientOptions::deadline).
     pub async fn unlock(&self, name: impl AsRef<[u8]>) -> Result<(), ClientError> {
         let key = self.lock_key(name.as_ref());
         while let Some(kv) = self.read(&key).await?.kvs.pop() {

@@ -28,7 +28,7 @@ use crate::{Client, ClientError, EndpointFailure, FailureKind, ScanPosition};
 ///
 /// ```no_run
 /// # async fn example(client: nezha_client::Client) -> Result<(), nezha_client::ClientError> {
-/// let mut scan = client.scan(nezha_api::v1::ScanRequest {
+/// let mut scan = client.scan(nezha_client::v1::ScanRequest {
 ///     prefix: "user/".into(),
 ///     ..Default::default()
 /// });
@@ -70,7 +70,10 @@ impl Client {
     /// Returns all keys with this prefix and their values, in key order and from one revision. Use
     /// [`Client::scan`] if they may not fit into memory.
     ///
-    /// A [`Scan`] that cannot continue starts again. After five attempts, the call fails with
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`], as for all [reads](ClientError#reads). A
+    /// [`Scan`] that cannot continue starts again. After five attempts, the call fails with
     /// [`ClientError::Unavailable`].
     pub async fn scan_prefix(&self, prefix: impl Into<Bytes>) -> Result<Vec<Row>, ClientError> {
         let request = ScanRequest {
@@ -186,10 +189,8 @@ impl Scan {
         let Some(stream) = &mut self.stream else {
             return Ok(());
         };
-        let (timeout, deadline) = {
-            let options = &self.client.inner.options;
-            (options.timeout, options.deadline)
-        };
+        let timeout = self.client.inner.options.timeout;
+        let deadline = self.client.inner.options.deadline;
         let endpoint = stream.endpoint.clone();
         let next = stream.responses.message();
         let cause = match stream.connection.wait(timeout, deadline, next).await {

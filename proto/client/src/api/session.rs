@@ -26,6 +26,23 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// During an outage, a session repeats its requests without a limit, or until
 /// [`ClientOptions::deadline`](crate::ClientOptions::deadline). The lease of a dropped session expires after
 /// its TTL; [`Session::close`] revokes it at once.
+///
+/// # Examples
+///
+/// ```no_run
+/// # async fn example(client: nezha_client::Client) -> Result<(), nezha_client::ClientError> {
+/// # async fn serve() {}
+/// let session = client.session(10).await?;
+/// // The server deletes the key at most 10 s after a crash of this process.
+/// session.put("service/web/1", "10.0.0.7:8080").await?;
+/// tokio::select! {
+///     () = serve() => {}
+///     cause = session.ended() => return Err(cause),
+/// }
+/// session.close().await?;
+/// # Ok(())
+/// # }
+/// ```
 pub struct Session {
     pub(super) retrier: Retrier,
     lease: i64,
@@ -41,7 +58,10 @@ impl Client {
     /// times [`ClientOptions::attempt_timeout`](crate::ClientOptions::attempt_timeout), by default 10 s, one
     /// member that hangs can cost the session its locks.
     ///
-    /// Errors: as [`Client::lease_grant`].
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
+    /// [writes](ClientError#writes).
     pub async fn session(&self, ttl_seconds: i64) -> Result<Session, ClientError> {
         Session::new(self.clone(), self.lease_grant(ttl_seconds, 0), |_| {}).await
     }
@@ -50,6 +70,10 @@ impl Client {
 impl Session {
     /// As [`Client::session`], with the lease of `grant`: a call of [`Client::lease_grant`] that has not
     /// started yet. The session calls `on_outage` whenever no endpoint has served one of its requests.
+    ///
+    /// # Errors
+    ///
+    /// The error of `grant`.
     #[doc(hidden)]
     pub async fn new(
         client: Client,
@@ -58,7 +82,8 @@ impl Session {
     ) -> Result<Session, ClientError> {
         let (renewals, renewed_at) = watch::channel(Instant::now());
         let granted = grant.await?;
-        let (lease, ttl) = (granted.id, Duration::from_secs(granted.ttl.cast_unsigned()));
+        let lease = granted.id;
+        let ttl = Duration::from_secs(granted.ttl.cast_unsigned());
         let retrier = Retrier { client, on_outage };
         let renewing = JoinSet::from_iter([keep_alive(retrier.clone(), lease, ttl, renewals)]);
         Ok(Session {
@@ -77,9 +102,14 @@ impl Session {
 
     /// Writes a key that the server deletes when the session ends. Waits for the end of an outage.
     ///
-    /// Errors: as [`Client::put`].
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
+    /// [writes](ClientError#writes). [`ClientError::Unavailable`] occurs only at
+    /// [`ClientOptions::deadline`](crate::ClientOptions::deadline).
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<(), ClientError> {
-        let (key, value) = (key.into(), value.into());
+        let key = key.into();
+        let value = value.into();
         let put =
             |client| Client::put_with_lease(client, key.clone(), value.clone(), Condition::None, self.lease);
         self.retrier.run_once(put).await.map(drop)
@@ -95,7 +125,15 @@ impl Session {
 
     /// Revokes the lease, which deletes the keys and releases the locks of the session.
     ///
-    /// Errors: the server rejects the request, or does not respond within 5 s. The lease then expires.
+    /// # Errors
+    ///
+    /// After an error, the lease expires at the end of its TTL.
+    ///
+    /// - [`ClientError::LeaseNotRevoked`]: no member has responded within 5 s, or within the TTL if that is
+    ///   shorter.
+    /// - [`ClientError::Refused`]: the server has rejected the request.
+    /// - [`ClientError::Unavailable`] or [`ClientError::OutcomeUnknown`]:
+    ///   [`ClientOptions::deadline`](crate::ClientOptions::deadline) has been reached.
     pub async fn close(self) -> Result<(), ClientError> {
         let revoke = self.retrier.run(|client| client.lease_revoke(self.lease));
         match tokio::time::timeout(CLOSE_TIMEOUT.min(self.ttl), revoke).await {
@@ -122,7 +160,8 @@ impl Session {
 
     /// Waits until only the grace period of the lease is guaranteed.
     pub(super) async fn wait_expiring(&self) -> ClientError {
-        let (ttl, elapsed) = (self.ttl, self.ttl - self.grace_period());
+        let ttl = self.ttl;
+        let elapsed = self.ttl - self.grace_period();
         let end = || *self.renewed_at.borrow() + elapsed;
         while Instant::now() < end() {
             tokio::time::sleep_until(end()).await;

@@ -32,8 +32,31 @@ pub struct Transaction {
     has_conflict: bool,
 }
 
+/// Result of a read in a transaction.
+struct KeyRead {
+    /// Revision of the state that was read.
+    revision: u64,
+    /// 0 if the key does not exist.
+    mod_revision: u64,
+    value: Option<Bytes>,
+}
+
 impl Client {
     /// Runs `body`, and commits its writes atomically if it returns `Ok`. Transactions are serializable.
+    ///
+    /// A clone of `body` runs again only if a key that it has read has changed or appeared, so it should have
+    /// no other effects. The gets run one after the other. A transaction may read 128 keys and write as many
+    /// (`--max-txn-ops` of kvd).
+    ///
+    /// # Errors
+    ///
+    /// - The error of `body`. The transaction has had no effect.
+    /// - [`ClientError::Conflict`]: the conflicts have lasted until
+    ///   [`ClientOptions::timeout`](crate::ClientOptions::timeout).
+    /// - [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`]: the
+    ///   commit has failed, like any [write](ClientError#writes).
+    ///
+    /// # Examples
     ///
     /// ```no_run
     /// # async fn rename(client: nezha_client::Client) -> Result<(), nezha_client::ClientError> {
@@ -48,23 +71,17 @@ impl Client {
     ///     .await
     /// # }
     /// ```
-    ///
-    /// A clone of `body` runs again only if a key that it has read has changed or appeared, so it should have
-    /// no other effects. The gets run one after the other. A transaction may read 128 keys and write as many
-    /// (`--max-txn-ops` of kvd).
-    ///
-    /// Errors: that of `body`; [`ClientError::Conflict`] if the conflicts last until
-    /// [`ClientOptions::timeout`](crate::ClientOptions::timeout); [`ClientError::OutcomeUnknown`] if the
-    /// commit may or may not take effect.
     pub async fn transaction<T, E: From<ClientError>>(
         &self,
         // With `AsyncFnMut`, the compiler cannot prove that the future is `Send` if the closure borrows.
         body: impl AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
     ) -> Result<T, E> {
         let options = &self.inner.options;
-        let (deadline, mut conflicts) = (options.end_of(options.timeout), 0);
+        let deadline = options.end_of(options.timeout);
+        let mut conflicts = 0;
         loop {
-            let (started, mut txn) = (Instant::now(), Transaction::new(self.clone()));
+            let started = Instant::now();
+            let mut txn = Transaction::new(self.clone());
             let result = body.clone()(&mut txn).await;
             if !txn.has_conflict {
                 let value = result?;
@@ -89,7 +106,10 @@ impl Client {
     /// Runs a transaction of the etcd API atomically. Returns when its writes are durable on a majority.
     /// [`Client::transaction`] builds and repeats such requests.
     ///
-    /// Errors: as [`Client::put`].
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
+    /// [writes](ClientError#writes).
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse, ClientError> {
         let mut operations = request.success.iter().chain(&request.failure);
         let only_reads =
@@ -104,6 +124,10 @@ impl Client {
 
     /// Reads a range of keys; see [`prefix_range`](crate::prefix_range). For large ranges, use
     /// [`Client::scan`].
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`], as for all [reads](ClientError#reads).
     pub async fn range(&self, request: RangeRequest) -> Result<RangeResponse, ClientError> {
         let kind = if request.serializable {
             CallKind::StaleRead
@@ -115,7 +139,10 @@ impl Client {
 
     /// Deletes a range of keys atomically; see [`prefix_range`](crate::prefix_range).
     ///
-    /// Errors: as [`Client::put`].
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
+    /// [writes](ClientError#writes).
     pub async fn delete_range(
         &self,
         request: DeleteRangeRequest,
@@ -139,13 +166,16 @@ impl Transaction {
     /// Returns the value of a key; `None` if it does not exist. All gets see one revision, and the earlier
     /// writes of this transaction.
     ///
-    /// Errors: as [`Client::get`]; [`ClientError::Conflict`], after which the transaction is repeated.
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`], as for all [reads](ClientError#reads). After
+    /// [`ClientError::Conflict`], the client repeats the transaction.
     pub async fn get(&mut self, key: impl Into<Bytes>) -> Result<Option<Bytes>, ClientError> {
         let key = key.into();
         if let Some(value) = self.writes.get(&key) {
             return Ok(value.clone());
         }
-        let (revision, found) = loop {
+        let read = loop {
             let read = self
                 .client
                 .get_at(key.clone(), self.revision, Consistency::Linearizable);
@@ -155,8 +185,11 @@ impl Transaction {
                     self.revision = read.header.revision.max(1);
                 }
                 Ok(read) => {
-                    let found = read.found.map(|found| (found.metadata.mod_revision, found.value));
-                    break (read.header.revision, found);
+                    break KeyRead {
+                        revision: read.header.revision,
+                        mod_revision: read.found.as_ref().map_or(0, |found| found.metadata.mod_revision),
+                        value: read.found.map(|found| found.value),
+                    };
                 }
                 Err(error) if error.reason() == Some(Reason::RevisionCompacted) => {
                     break self.get_at_current_revision(&key).await?;
@@ -164,10 +197,9 @@ impl Transaction {
                 Err(error) => return Err(error),
             }
         };
-        let (mod_revision, value) = found.unzip();
-        self.revision = revision;
-        self.reads.insert(key, mod_revision.unwrap_or(0));
-        Ok(value)
+        self.revision = read.revision;
+        self.reads.insert(key, read.mod_revision);
+        Ok(read.value)
     }
 
     /// Writes a key without a lease at the commit.
@@ -180,12 +212,8 @@ impl Transaction {
         self.writes.insert(key.into(), None);
     }
 
-    /// Returns the current revision, and the `mod_revision` and the value of `key`, provided that all earlier
-    /// reads have the same result at this revision.
-    async fn get_at_current_revision(
-        &mut self,
-        key: &Bytes,
-    ) -> Result<(u64, Option<(u64, Bytes)>), ClientError> {
+    /// Reads `key` at the current revision, provided that all earlier reads have the same result there.
+    async fn get_at_current_revision(&mut self, key: &Bytes) -> Result<KeyRead, ClientError> {
         let request = Some(Request::RequestRange(RangeRequest {
             key: key.clone(),
             ..RangeRequest::default()
@@ -196,14 +224,12 @@ impl Transaction {
             self.has_conflict = true;
             return Err(ClientError::Conflict);
         };
-        let found = range
-            .kvs
-            .pop()
-            .map(|kv| (kv.mod_revision.cast_unsigned(), kv.value));
-        Ok((
-            response.header.unwrap_or_default().revision.cast_unsigned(),
-            found,
-        ))
+        let found = range.kvs.pop();
+        Ok(KeyRead {
+            revision: response.header.unwrap_or_default().revision.cast_unsigned(),
+            mod_revision: found.as_ref().map_or(0, |kv| kv.mod_revision.cast_unsigned()),
+            value: found.map(|kv| kv.value),
+        })
     }
 
     /// Returns false after a conflict.

@@ -26,6 +26,22 @@ const ALL_WATCHES: i64 = -1;
 /// [`Dialer::with_ping_interval`](crate::Dialer::with_ping_interval).
 ///
 /// Flow control blocks the server while the caller does not read updates. Dropping the watch cancels it.
+///
+/// # Examples
+///
+/// ```no_run
+/// use nezha_client::etcd::WatchCreateRequest;
+///
+/// # async fn example(client: nezha_client::Client) -> Result<(), nezha_client::ClientError> {
+/// // Revision 0 starts the watch after the current revision.
+/// let mut watch = client.watch(WatchCreateRequest::prefix("service/", 0));
+/// loop {
+///     for event in watch.next_events().await? {
+///         println!("{:?}: {:?}", event.r#type(), event.kv);
+///     }
+/// }
+/// # }
+/// ```
 pub struct Watch {
     client: Client,
     /// `start_revision` is the first revision that was not returned yet.
@@ -35,8 +51,14 @@ pub struct Watch {
     opening: JoinSet<Result<WatchStream, ClientError>>,
     /// Whether a progress request has no response yet. A new stream repeats it.
     awaits_progress: bool,
-    /// Time of the first of the consecutive stream failures, and their number.
-    failures: Option<(Instant, u32)>,
+    failures: Option<StreamFailures>,
+}
+
+/// Consecutive failures of the streams of a watch.
+#[derive(Clone, Copy)]
+struct StreamFailures {
+    first_at: Instant,
+    count: u32,
 }
 
 /// Events of whole revisions, or only progress.
@@ -82,10 +104,14 @@ impl Watch {
     /// Waits for the next update. If `start_revision` is 0, the first update has no events, and has the
     /// revision after which the watch starts. Cancel-safe.
     ///
-    /// Errors: [`ClientError::Unavailable`] if no member serves the watch within
-    /// [`ClientOptions::timeout`](crate::ClientOptions); `REVISION_COMPACTED` if the history lacks
-    /// the next revision; `PERMISSION_DENIED`; `INVALID_REQUEST`. After an error, the next call tries again
-    /// at the same revision.
+    /// # Errors
+    ///
+    /// After an error, the next call tries again at the same revision.
+    ///
+    /// - [`ClientError::Unavailable`]: no member has served the watch within
+    ///   [`ClientOptions::timeout`](crate::ClientOptions::timeout).
+    /// - [`ClientError::Refused`]: the reason is `REVISION_COMPACTED` if the history lacks the next revision.
+    ///   Other reasons are `PERMISSION_DENIED` and `INVALID_REQUEST`.
     pub async fn next(&mut self) -> Result<WatchUpdate, ClientError> {
         loop {
             match self.receive().await {
@@ -101,6 +127,10 @@ impl Watch {
     }
 
     /// As [`Watch::next`], but skips progress notifications: returns at least one event.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`], as for [`Watch::next`].
     pub async fn next_events(&mut self) -> Result<Vec<Event>, ClientError> {
         loop {
             let events = self.next().await?.events;
@@ -133,7 +163,8 @@ impl Watch {
         let response = match stream.receive(self.client.inner.options.deadline).await? {
             Ok(response) => response,
             Err(status) => {
-                let (endpoint, opened_at) = (stream.endpoint.clone(), stream.opened_at);
+                let endpoint = stream.endpoint.clone();
+                let opened_at = stream.opened_at;
                 self.stream = None;
                 return self.record_failure(&endpoint, opened_at, &status).map(|()| None);
             }
@@ -168,10 +199,11 @@ impl Watch {
     async fn open(&mut self) -> Result<WatchStream, ClientError> {
         if self.opening.is_empty() {
             let options = &self.client.inner.options;
-            let backoff = self.failures.map_or(Duration::ZERO, |(_, count)| {
-                full_jitter(options.backoff_base, options.backoff_max, count - 1)
+            let backoff = self.failures.map_or(Duration::ZERO, |failures| {
+                full_jitter(options.backoff_base, options.backoff_max, failures.count - 1)
             });
-            let (client, request) = (self.client.clone(), self.request.clone());
+            let client = self.client.clone();
+            let request = self.request.clone();
             self.opening.spawn(async move {
                 tokio::time::sleep(backoff).await;
                 WatchStream::open(&client, &request).await
@@ -199,9 +231,12 @@ impl Watch {
         if opened_at.elapsed() >= timeout {
             self.failures = None;
         }
-        let (since, count) = self.failures.get_or_insert((Instant::now(), 0));
-        *count += 1;
-        if since.elapsed() < timeout {
+        let failures = self.failures.get_or_insert(StreamFailures {
+            first_at: Instant::now(),
+            count: 0,
+        });
+        failures.count += 1;
+        if failures.first_at.elapsed() < timeout {
             return Ok(());
         }
         Err(match ApiError::from_status(status).reason {
@@ -213,7 +248,7 @@ impl Watch {
 
 impl WatchStream {
     async fn open(client: &Client, request: &WatchCreateRequest) -> Result<WatchStream, ClientError> {
-        let (endpoint, (requests, created, responses)) = client
+        let (endpoint, created) = client
             .open_stream(CallKind::Watch, |connection| {
                 create(connection.channel.clone(), request.clone())
             })
@@ -222,9 +257,9 @@ impl WatchStream {
         Ok(WatchStream {
             endpoint,
             opened_at: Instant::now(),
-            created: Some(created),
-            requests,
-            responses,
+            created: Some(created.first_response),
+            requests: created.requests,
+            responses: created.responses,
             events: Vec::new(),
         })
     }
@@ -248,12 +283,12 @@ impl WatchStream {
     }
 }
 
-/// The sender of further requests, the first response, and the other responses.
-type Created = (
-    mpsc::Sender<WatchRequest>,
-    WatchResponse,
-    Streaming<WatchResponse>,
-);
+/// A stream on which the server has responded to the create request.
+struct Created {
+    requests: mpsc::Sender<WatchRequest>,
+    first_response: WatchResponse,
+    responses: Streaming<WatchResponse>,
+}
 
 /// Opens a stream with one watch.
 async fn create(channel: MemberChannel, request: WatchCreateRequest) -> Result<Response<Created>, Status> {
@@ -267,8 +302,12 @@ async fn create(channel: MemberChannel, request: WatchCreateRequest) -> Result<R
     // A watch cannot skip an event, whatever its size.
     let mut service = WatchServiceClient::new(channel).max_decoding_message_size(usize::MAX);
     let mut responses = service.watch(call).await?.into_inner();
-    let created = next_response(&mut responses).await?;
-    Ok(Response::new((requests, created, responses)))
+    let first_response = next_response(&mut responses).await?;
+    Ok(Response::new(Created {
+        requests,
+        first_response,
+        responses,
+    }))
 }
 
 async fn next_response(responses: &mut Streaming<WatchResponse>) -> Result<WatchResponse, Status> {

@@ -1,0 +1,343 @@
+//! Sends a request to one endpoint after another. `retry.rs` decides whether an error allows another attempt.
+
+use std::future::Future;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use nezha_api::transfer_time;
+use nezha_api::v1::WriteId;
+use tokio::time::Instant;
+use tonic::{Response, Status};
+
+use super::{PreparedAttempt, TOKEN_RETRIES_MAX, full_jitter};
+use crate::connection::Connection;
+use crate::endpoint::Endpoint;
+use crate::retry::{AttemptError, CallKind, classify, needs_new_connection, timeout_error};
+use crate::rpc::Resolvable;
+use crate::{Client, ClientError, EndpointFailure, FailureKind};
+
+/// Minimum remaining time for a new attempt; a tenth of the call's timeout if that is less. A shorter attempt
+/// would only turn the definite error of a write into an unknown outcome.
+const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(50);
+
+/// Cause of the failure of a write whose outcome a member has resolved.
+const NO_EFFECT: &str = "the write has not taken effect";
+
+impl Client {
+    /// Sends a request of about `request_bytes` bytes to one endpoint after another until a response, a final
+    /// error or the deadline, which `until` replaces. Large requests have more time, see [`transfer_time`].
+    ///
+    /// `send` receives the connection, the timeout of the attempt, and an id if `write` is set. A write with
+    /// an id and without a response is sent again when a member reports that it can no longer commit.
+    pub(super) async fn attempts<T, F: Future<Output = Result<Response<T>, Status>>>(
+        &self,
+        kind: CallKind,
+        request_bytes: usize,
+        write: Option<Resolvable<T>>,
+        until: Option<Instant>,
+        send: impl Fn(Arc<Connection>, Duration, Option<WriteId>) -> F,
+    ) -> Result<(Arc<Endpoint>, T), ClientError> {
+        let mut call = Call::new(self, kind, request_bytes, write, until);
+        loop {
+            let endpoint = call.next_endpoint().await?;
+            let write_bytes = write.map(|_| request_bytes);
+            let preparing = self.prepare(
+                &endpoint,
+                write_bytes,
+                call.timeout_after(call.rounds),
+                call.deadline,
+            );
+            let outcome = match preparing.await {
+                Ok(attempt) => call.send(&attempt, &send).await,
+                Err(error) => {
+                    self.inner.pool.failed(&endpoint);
+                    Outcome::Failed(error)
+                }
+            };
+            match outcome {
+                Outcome::Response(responder, response) => return Ok((responder, response)),
+                Outcome::Failed(error) => call.record_error(&endpoint, error)?,
+                Outcome::Retry => {}
+            }
+        }
+    }
+}
+
+/// The result of one attempt.
+enum Outcome<T> {
+    /// The response, and the endpoint that has sent it.
+    Response(Arc<Endpoint>, T),
+    Failed(AttemptError),
+    /// The call continues, and has no further error to record.
+    Retry,
+}
+
+/// The state of a call between its attempts.
+struct Call<'a, T> {
+    client: &'a Client,
+    kind: CallKind,
+    request_bytes: usize,
+    write: Option<Resolvable<T>>,
+    /// Attempts start until this time.
+    deadline: Instant,
+    /// Includes the transfer time, which an attempt gets only after it has connected.
+    transfer_deadline: Instant,
+    /// The last failure of each endpoint.
+    failures: Vec<EndpointFailure>,
+    /// The endpoints of the current round.
+    tried: Vec<Arc<Endpoint>>,
+    /// Number of rounds in which all endpoints have failed.
+    rounds: u32,
+    sent_requests: u32,
+    token_retries: Range<u32>,
+    /// The longest pause that a server has requested in this round.
+    pause: Duration,
+}
+
+impl<'a, T> Call<'a, T> {
+    fn new(
+        client: &'a Client,
+        kind: CallKind,
+        request_bytes: usize,
+        write: Option<Resolvable<T>>,
+        until: Option<Instant>,
+    ) -> Self {
+        let options = &client.inner.options;
+        let end_of = |timeout| until.unwrap_or_else(|| options.end_of(timeout));
+        Self {
+            client,
+            kind,
+            request_bytes,
+            write,
+            deadline: end_of(options.timeout),
+            transfer_deadline: end_of(options.timeout + transfer_time(request_bytes)),
+            failures: Vec::new(),
+            tried: Vec::new(),
+            rounds: 0,
+            sent_requests: 0,
+            token_retries: 0..TOKEN_RETRIES_MAX,
+            pause: Duration::ZERO,
+        }
+    }
+
+    fn attempt_time_min(&self) -> Duration {
+        (self.client.inner.options.timeout / 10).clamp(Duration::from_millis(1), ATTEMPT_TIME_MIN)
+    }
+
+    /// Returns the timeout of an attempt, which doubles with each failure.
+    fn timeout_after(&self, failures: u32) -> Duration {
+        let first = self.client.inner.options.attempt_timeout;
+        first.saturating_mul(1 << failures.min(8))
+    }
+
+    /// Returns the endpoint of the next attempt. Backs off after a round in which all endpoints have failed.
+    ///
+    /// Errors: `Unavailable` at the deadline.
+    async fn next_endpoint(&mut self) -> Result<Arc<Endpoint>, ClientError> {
+        let options = &self.client.inner.options;
+        let pool = &self.client.inner.pool;
+        let follow_leader = matches!(self.kind, CallKind::Write | CallKind::Read);
+        loop {
+            let remaining = self.deadline.saturating_duration_since(Instant::now());
+            if remaining < self.attempt_time_min() {
+                let failures = std::mem::take(&mut self.failures);
+                return Err(ClientError::Unavailable { failures });
+            }
+            if let Some(endpoint) = pool.next(follow_leader, self.kind != CallKind::StaleRead, &self.tried) {
+                self.tried.push(endpoint.clone());
+                return Ok(endpoint);
+            }
+            let is_unreachable = |failure: &EndpointFailure| failure.kind == FailureKind::Unreachable;
+            if !pool.knows_cluster_id() && self.failures.iter().all(is_unreachable) {
+                (options.on_unreachable)(&self.failures);
+            }
+            let drawn = full_jitter(options.backoff_base, options.backoff_max, self.rounds);
+            tokio::time::sleep(drawn.max(self.pause).min(remaining)).await;
+            self.rounds += 1;
+            self.pause = Duration::ZERO;
+            self.tried.clear();
+        }
+    }
+
+    /// Sends the request once, and waits for its response, or for its outcome from another member.
+    async fn send<F: Future<Output = Result<Response<T>, Status>>>(
+        &mut self,
+        attempt: &PreparedAttempt<'_>,
+        send: &impl Fn(Arc<Connection>, Duration, Option<WriteId>) -> F,
+    ) -> Outcome<T> {
+        let client = self.client;
+        let options = &client.inner.options;
+        let PreparedAttempt {
+            endpoint, connection, ..
+        } = attempt;
+        let sent_at = Instant::now();
+        let remaining = self.transfer_deadline.saturating_duration_since(sent_at);
+        if remaining < self.attempt_time_min() {
+            return Outcome::Retry;
+        }
+        let timeout = match self.kind {
+            CallKind::Write => remaining,
+            CallKind::Read | CallKind::StaleRead | CallKind::Watch => {
+                self.timeout_after(self.sent_requests).min(remaining)
+            }
+        };
+        self.sent_requests += 1;
+        let response = send(connection.clone(), timeout, attempt.write.map(|sent| sent.id));
+        let write = self.write.zip(attempt.write);
+        let request_bytes = self.request_bytes;
+        let stall = connection.stalls_before(request_bytes, options.timeout);
+        // A member that hangs or is cut off keeps its connections open.
+        let resolved = async {
+            let (method, sent) = write?;
+            sent.wait_in_doubt(connection, options, request_bytes).await;
+            client.inner.pool.failed(endpoint);
+            connection.replace_failed_pipeline();
+            Box::pin(client.resolve(method, sent, sent_at + timeout))
+                .await
+                .ok()
+        };
+        let result = tokio::select! {
+            biased;
+            result = connection.wait(timeout, options.deadline, response) => result,
+            Some(resolved) = resolved => {
+                if let Some((responder, response)) = resolved {
+                    return Outcome::Response(responder, response);
+                }
+                self.record_failure(endpoint, FailureKind::TimedOut, NO_EFFECT.to_owned());
+                connection.forget_position();
+                return Outcome::Retry;
+            }
+            () = stall, if timeout > options.timeout => {
+                // The other members may still know the outcome.
+                let rest = options.timeout * u32::from(write.is_some());
+                self.transfer_deadline = self.transfer_deadline.min(Instant::now() + rest);
+                None
+            }
+        };
+        if sent_at.elapsed() > options.timeout {
+            // A slow transfer must leave time for another attempt.
+            self.deadline = self.transfer_deadline.min(Instant::now() + options.timeout);
+        }
+        let error = match result {
+            Some(Ok(response)) => {
+                endpoint.record_success(connection);
+                connection.channel.pin_cluster();
+                return Outcome::Response(Arc::clone(endpoint), response.into_inner());
+            }
+            Some(Err(status)) => {
+                if connection.expire_login(&status, sent_at) && self.retry_with_new_token(endpoint, &status) {
+                    return Outcome::Retry;
+                }
+                self.handle_error(attempt, &status, timeout).await
+            }
+            None => {
+                self.disconnect(attempt).await;
+                timeout_error(self.kind, endpoint, timeout)
+            }
+        };
+        self.resolve_if_unknown(attempt, error).await
+    }
+
+    /// Counts the rejection of a token. Returns whether the call continues.
+    fn retry_with_new_token(&mut self, endpoint: &Arc<Endpoint>, rejection: &Status) -> bool {
+        match self.token_retries.next() {
+            None => return false,
+            Some(0) => _ = self.tried.pop(),
+            Some(_) => {
+                // A member that lags signs each new token with a replaced key.
+                self.record_failure(endpoint, FailureKind::NotServing, rejection.message().to_owned());
+                self.client.inner.pool.failed(endpoint);
+            }
+        }
+        true
+    }
+
+    /// Classifies an error response, and replaces the pipeline or the connection if they may be its cause.
+    async fn handle_error(
+        &self,
+        attempt: &PreparedAttempt<'_>,
+        status: &Status,
+        timeout: Duration,
+    ) -> AttemptError {
+        let error = classify(self.kind, attempt.endpoint, status, timeout);
+        if error.is(FailureKind::NoLeader) || error.is(FailureKind::TimedOut) {
+            attempt.connection.replace_failed_pipeline();
+        }
+        if matches!(error, AttemptError::Retryable { leader: Some(_), .. }) {
+            // The address of the leader may lead to another cluster.
+            attempt.connection.channel.pin_cluster();
+        }
+        if needs_new_connection(status) || error.is(FailureKind::WrongMember) {
+            self.disconnect(attempt).await;
+        }
+        error
+    }
+
+    async fn disconnect(&self, attempt: &PreparedAttempt<'_>) {
+        // Without the penalty, each stale read at this endpoint would open a connection.
+        self.client.inner.pool.failed(attempt.endpoint);
+        attempt.endpoint.disconnect(attempt.generation).await;
+    }
+
+    /// Asks the members for the outcome of a write with an id, if `error` leaves it unknown.
+    async fn resolve_if_unknown(&self, attempt: &PreparedAttempt<'_>, error: AttemptError) -> Outcome<T> {
+        let Some((method, sent)) = self.write.zip(attempt.write) else {
+            return Outcome::Failed(error);
+        };
+        if !matches!(error, AttemptError::Final(ClientError::Refused { .. })) {
+            attempt.connection.forget_position();
+        }
+        let AttemptError::Final(ClientError::OutcomeUnknown { cause, .. }) = &error else {
+            return Outcome::Failed(error);
+        };
+        match Box::pin(self.client.resolve(method, sent, self.deadline)).await {
+            Ok(Some((responder, response))) => Outcome::Response(responder, response),
+            Ok(None) => {
+                let cause = format!("{cause}; {NO_EFFECT}");
+                Outcome::Failed(AttemptError::retryable(FailureKind::Broken, cause))
+            }
+            Err(()) => Outcome::Failed(error),
+        }
+    }
+
+    /// Records the error of an attempt, and follows its hints. Errors: this error, if it is final.
+    fn record_error(&mut self, endpoint: &Arc<Endpoint>, error: AttemptError) -> Result<(), ClientError> {
+        match error {
+            AttemptError::Final(error) => Err(error),
+            AttemptError::Retryable {
+                kind,
+                cause,
+                leader,
+                pause,
+            } => {
+                let inner = &self.client.inner;
+                self.record_failure(endpoint, kind, cause);
+                if kind == FailureKind::NoLeader {
+                    inner.pool.forget_leader(endpoint);
+                }
+                if let Some(leader) = leader {
+                    inner.pool.set_leader(leader.id, &leader.endpoint, &inner.options);
+                }
+                self.pause = self.pause.max(pause);
+                Ok(())
+            }
+        }
+    }
+
+    fn record_failure(&mut self, endpoint: &Endpoint, kind: FailureKind, cause: String) {
+        let failure = EndpointFailure {
+            endpoint: endpoint.address().to_owned(),
+            kind,
+            cause,
+        };
+        match self
+            .failures
+            .iter_mut()
+            .find(|old| old.endpoint == failure.endpoint)
+        {
+            Some(old) => *old = failure,
+            None => self.failures.push(failure),
+        }
+    }
+}
