@@ -56,7 +56,8 @@ impl LogClock {
         if !self.is_due(store) {
             return;
         }
-        let (clock_ms, bytes_max) = (store.executor().clock_ms(), self.history_bytes_max);
+        let clock_ms = store.executor().clock_ms();
+        let bytes_max = self.history_bytes_max;
         let request = if store.index().state().history.is_on() {
             Request::ClockMs(clock_ms)
         } else if bytes_max > 0 {

@@ -25,7 +25,7 @@ mod types;
 
 pub use handle::RaftHandle;
 pub use handle::status::{MemberInfo, RaftStatus};
-pub use leadership::rank::Handicap;
+pub use leadership::rank::UnfitReason;
 pub use log::conflict::EXIT_CONFLICT;
 pub use log::offline_store::OfflineStore;
 pub use log::writer::EXIT_LOG_FAILED;

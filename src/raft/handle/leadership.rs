@@ -1,4 +1,6 @@
 //! Asks the voters for their state, and transfers leadership. `leadership/successor.rs` has the decision.
+//!
+//! Leadership transfer is from Ongaro's dissertation, section 3.10.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::RaftHandle;
 use super::status::{MemberInfo, RaftStatus};
-use crate::leadership::rank::Handicap;
+use crate::leadership::rank::UnfitReason;
 use crate::leadership::successor::{NoTransfer, Trigger, Voter, choose_successor};
 use crate::timing::Timing;
 use crate::types::errors::AdminError;
@@ -23,8 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 impl RaftHandle {
     /// Returns why this member should not lead.
-    pub fn handicap(&self) -> Handicap {
-        Handicap::of(&self.local.describe())
+    pub fn unfit_reason(&self) -> UnfitReason {
+        UnfitReason::of(&self.local.describe())
     }
 
     /// Records whether this member would reject puts as the leader.
@@ -44,40 +46,41 @@ impl RaftHandle {
         self.transfer_to(successor.id).await
     }
 
-    /// Transfers leadership if this member has a handicap, and the cluster gains by the transfer. Returns the
+    /// Transfers leadership if this member is unfit, and the cluster gains by the transfer. Returns the
     /// new leader. Errors: `Refused` if it would not gain.
     pub async fn transfer_to_better(&self) -> Result<NodeId, AdminError> {
         let (status, leader) = self.leader_state()?;
-        let others = self.survey(Trigger::Handicap, &leader, &status, None).await;
-        let successor = choose_successor(Trigger::Handicap, &leader, &others)
+        let others = self.survey(Trigger::Unfit, &leader, &status, None).await;
+        let successor = choose_successor(Trigger::Unfit, &leader, &others)
             .map_err(|refusal| refused(explain(refusal, &status, None)))?;
-        if self.handicap() < leader.handicap {
+        if self.unfit_reason() < leader.unfit_reason {
             return Err(refused("this member has recovered".to_owned()));
         }
         let result = self.transfer_to(successor.id).await;
         // Only a slow disk can follow leadership to the successor, because the load may be its cause.
-        if result.is_err() || leader.handicap == Handicap::SlowDisk {
+        if result.is_err() || leader.unfit_reason == UnfitReason::SlowDisk {
             let next_delay = |voter: &Voter| voter.backoff.next_delay(self.timing());
             let delay = others
                 .iter()
                 .map(next_delay)
                 .fold(next_delay(&leader), Duration::max);
-            self.local.last_transfer.record(leader.handicap, delay);
+            self.local.last_transfer.record(leader.unfit_reason, delay);
         }
         result
     }
 
     /// Returns the state of this member. Errors: it is not the leader.
     fn leader_state(&self) -> Result<(RaftStatus, Voter), AdminError> {
-        let (status, state) = (self.metrics(), self.local.describe());
+        let status = self.metrics();
+        let state = self.local.describe();
         if status.role != ServerState::Leader {
             let leader = status.leader;
             return Err(AdminError::NotLeader { leader });
         }
-        let handicap = Handicap::of(&state);
+        let unfit_reason = UnfitReason::of(&state);
         let leader = Voter {
-            backoff: self.local.last_transfer.backoff(handicap),
-            ..Voter::new(state.node_id, &state, handicap, self.timing())
+            backoff: self.local.last_transfer.backoff(unfit_reason),
+            ..Voter::new(state.node_id, &state, unfit_reason, self.timing())
         };
         Ok((status, leader))
     }
@@ -92,11 +95,13 @@ impl RaftHandle {
         target: Option<NodeId>,
     ) -> Vec<Voter> {
         let is_wanted = |m: &&MemberInfo| m.voter && m.id != leader.id && target.is_none_or(|id| id == m.id);
-        let (timing, reason) = (self.timing(), leader.handicap);
+        let timing = self.timing();
+        let reason = leader.unfit_reason;
         // The lag of a named target changes the decision only if it may need a corrupt entry.
         let ignores_lag = target.is_some() && !leader.is_corrupt;
         let index = if ignores_lag { 0 } else { status.last_log_index };
-        let (mut voters, mut responses) = (Vec::new(), FuturesUnordered::new());
+        let mut voters = Vec::new();
+        let mut responses = FuturesUnordered::new();
         for member in status.members.iter().filter(is_wanted) {
             let position = voters.len();
             voters.push(Voter::new(
@@ -114,7 +119,10 @@ impl RaftHandle {
                 continue;
             };
             // A later response may name a better successor, or the backoff for a slow disk.
-            if successor.handicap == Handicap::None && successor.lag == 0 && reason != Handicap::SlowDisk {
+            if successor.unfit_reason == UnfitReason::None
+                && successor.lag == 0
+                && reason != UnfitReason::SlowDisk
+            {
                 break;
             }
             deadline = deadline.min(Instant::now() + timing.catch_up());
@@ -123,16 +131,16 @@ impl RaftHandle {
     }
 
     /// Returns the state of a voter after it has had the time to sync the log up to `index`.
-    async fn examine(&self, member: &MemberInfo, reason: Handicap, index: u64) -> Voter {
+    async fn examine(&self, member: &MemberInfo, reason: UnfitReason, index: u64) -> Voter {
         let lag = |metrics: &RaftMetrics<TypeConfig>| {
             let matched = metrics.replication.as_ref().and_then(|all| *all.get(&member.id)?);
             index.saturating_sub(matched.map_or(0, |id| id.index))
         };
         let mut voter = self.ask(member, reason).await;
-        if member.matched >= Some(index) || voter.handicap == Handicap::Unreachable {
+        if member.matched >= Some(index) || voter.unfit_reason == UnfitReason::Unreachable {
             return voter;
         }
-        if voter.handicap < Handicap::HangingDisk {
+        if voter.unfit_reason < UnfitReason::HangingDisk {
             // The last entry waits for the running sync, and then for its own.
             let syncs = voter.sync_cost.unwrap_or_default() * 2;
             let limit = self.timing().catch_up() + syncs.min(self.timing().outage());
@@ -150,7 +158,7 @@ impl RaftHandle {
         voter
     }
 
-    async fn ask(&self, member: &MemberInfo, reason: Handicap) -> Voter {
+    async fn ask(&self, member: &MemberInfo, reason: UnfitReason) -> Voter {
         let sent = Instant::now();
         let state = self.network.describe(member.id, &member.node).await;
         Voter {

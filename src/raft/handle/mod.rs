@@ -7,18 +7,16 @@ mod log_usage;
 pub mod membership;
 pub mod pending_commit;
 pub mod remote_records;
+mod start;
 pub mod status;
 mod writes;
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
-use nezha_store::{FatalCause, Store};
-use nezha_transport::Dialer;
-use nezha_vlog::Writer;
+use nezha_store::Store;
 use openraft::metrics::WaitError;
 use openraft::{RaftMetrics, ServerState};
 use parking_lot::Mutex;
@@ -28,28 +26,21 @@ use tokio::time::{Instant, timeout};
 use super::clock::LogClock;
 use super::handle::pending_commit::OldestUncommitted;
 use super::leadership::contact::LeaderContact;
-use super::leadership::election_timer::ElectionTimer;
 use super::log::catch_up_limiter::CatchUpLimiter;
 use super::log::purge_limit::PurgeLimit;
 use super::log::reader::FirstCorruption;
-use super::log::storage::LogStore;
-use super::log::sync_monitor::SyncMonitor;
 use super::log::write_stages::{GroupTimes, StageTimes, WriteStages};
 use super::log::writer::LogWriter;
-use super::network::dead_leader::LeaderProbe;
 use super::network::fences::Fences;
 use super::network::local_state::LocalState;
 use super::network::read_index::ReadIndex;
-use super::network::{NetworkFactory, PeerIdentity, PeerServer, Running};
-use super::settings::RaftSettings;
-use super::snapshot::{IncomingSnapshot, SnapshotReceiver, TransferLimits, TransferTimeouts};
-use super::state_machine::health::HealthMonitor;
+use super::network::{NetworkFactory, PeerIdentity};
+use super::snapshot::{IncomingSnapshot, TransferLimits};
+use super::state_machine::Raft;
 use super::state_machine::recent_writes::RecentWrites;
-use super::state_machine::{Raft, StateMachine};
 use super::timing::Timing;
-use super::types::errors::{AdminError, ReadError, StartError};
+use super::types::errors::{AdminError, ReadError};
 use super::types::{NodeId, TypeConfig};
-use crate::Applier;
 
 /// Maximum time to wait for Raft to stop before the log is closed.
 const STOP_WAIT: Duration = Duration::from_secs(5);
@@ -84,134 +75,6 @@ pub struct RaftHandle {
 }
 
 impl RaftHandle {
-    /// Starts the log writer and Raft on an open store.
-    ///
-    /// Errors: the settings are invalid, Raft rejects the state on disk, or the log is corrupt.
-    pub fn start<'a>(
-        settings: &'a RaftSettings,
-        store: Arc<Store>,
-        applier: Arc<dyn Applier>,
-        writer: Writer,
-        peers: &'a PeerServer,
-        dialer: Dialer,
-    ) -> BoxFuture<'a, Result<Self, StartError>> {
-        // Boxed, so that openraft is compiled in this crate, and not in the one that awaits the future.
-        Box::pin(async move {
-            let identity = peers.identity().clone();
-            let config = Arc::new(settings.to_openraft(identity.cluster_id)?);
-            let syncs = Arc::new(SyncMonitor::new(settings.timing));
-            let writer = LogWriter::spawn(store.log(), writer, store.executor(), syncs.clone())?;
-            let log = LogStore::new(
-                store.log().clone(),
-                writer.durable(),
-                syncs.clone(),
-                store.options().inline_value_max,
-                Some(store.clone()),
-            );
-            let (durable_purge, corruption) = (log.durable_purge(), log.corruption());
-            let durable_term = log.durable_term();
-            let catch_up_limiter = log.catch_up_limiter();
-            let state_machine = StateMachine::new(
-                identity.node_id,
-                store.clone(),
-                applier,
-                settings.flush.clone(),
-                &log,
-            );
-            let (stages, recent_writes) = (log.stages(), state_machine.recent_writes());
-            let is_started = state_machine.is_started();
-            let transfer_limits = TransferLimits::new(
-                settings.snapshot_bytes_per_second,
-                TransferTimeouts::new(settings.timing),
-                catch_up_limiter.clone(),
-            );
-            let purge_limit = PurgeLimit::new(store.log().purged().map_or(0, |id| id.index));
-            let contact = LeaderContact::new(settings.timing);
-            let network = NetworkFactory::new(
-                identity.clone(),
-                settings,
-                transfer_limits.clone(),
-                dialer,
-                purge_limit.clone(),
-                contact.clone(),
-            );
-            let started = Raft::new(identity.node_id, config, network.clone(), log, state_machine).await;
-            let raft = started.map_err(|error| match corruption.get() {
-                Some(found) => StartError::Corruption(found.to_owned()),
-                None if store.fatal_cause.get() == Some(&FatalCause::Corruption) => {
-                    StartError::Corruption(error.to_string())
-                }
-                None => StartError::Raft(error),
-            })?;
-            is_started.store(true, Ordering::Release);
-            contact.attach(raft.metrics());
-            let election_timer = ElectionTimer::new(settings.timing, settings.is_tie_breaker);
-            let links = network.links.clone();
-            let may_campaign = move || !links.is_uncallable();
-            tokio::spawn(election_timer.run(raft.clone(), contact.clone(), may_campaign));
-            tokio::spawn(network.link_monitor(raft.clone()).run());
-            let reads = ReadIndex::spawn(raft.clone(), store.clone(), network.clone(), contact.clone());
-            let local = Arc::new(LocalState {
-                identity,
-                store: store.clone(),
-                syncs,
-                last_transfer: Default::default(),
-                links: network.links.clone(),
-                is_tie_breaker: settings.is_tie_breaker,
-                lacks_space: AtomicBool::new(false),
-                health_monitor: HealthMonitor::default(),
-            });
-            let checks = health::check_regularly(Arc::downgrade(&local), contact.clone(), settings.timing);
-            tokio::spawn(checks);
-            let probe = LeaderProbe {
-                raft: raft.clone(),
-                network: network.clone(),
-                local: local.clone(),
-            };
-            tokio::spawn(probe.clone().run());
-            let fences = Arc::<Fences>::default();
-            let snapshot_receiver = SnapshotReceiver::new(
-                store.clone(),
-                Arc::new(raft.clone()),
-                TransferTimeouts::new(settings.timing),
-            );
-            let incoming_snapshot = snapshot_receiver.incoming();
-            let running = Running {
-                raft: raft.clone(),
-                store: store.clone(),
-                snapshot_receiver,
-                purge_limit: purge_limit.clone(),
-                contact: contact.clone(),
-                reads: reads.clone(),
-                probe,
-                fences: fences.clone(),
-            };
-            peers.attach(running).map_err(StartError::Twice)?;
-            Ok(Self {
-                raft,
-                store,
-                network,
-                contact,
-                reads,
-                local,
-                recent_writes,
-                fences,
-                clock: Arc::new(LogClock::new(settings.history_bytes_max)),
-                durable_purge,
-                purge_limit,
-                corruption,
-                durable_term,
-                group_times: writer.times(),
-                stages,
-                oldest_uncommitted: OldestUncommitted::default(),
-                catch_up_limiter,
-                transfer_limits,
-                incoming_snapshot,
-                writer: Arc::new(Mutex::new(Some(writer))),
-            })
-        })
-    }
-
     /// Returns whether this member has a log or a vote. Errors: Raft stopped.
     pub async fn is_initialized(&self) -> Result<bool, AdminError> {
         self.raft.is_initialized().await.map_err(|e| AdminError::Unknown {

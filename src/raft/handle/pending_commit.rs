@@ -27,7 +27,7 @@ pub struct PendingCommit {
 /// A voter that does not have an entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingOn {
-    /// Name of the voter.
+    /// Name of the voter, or its id if the membership has no name for it.
     pub name: String,
     /// Number of log entries that it lacks.
     pub entries: u64,
@@ -37,7 +37,8 @@ pub struct MissingOn {
 
 impl fmt::Display for PendingCommit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (log_index, seconds) = (self.log_index, self.age.as_secs());
+        let log_index = self.log_index;
+        let seconds = self.age.as_secs();
         write!(f, "log entry {log_index} has waited {seconds} s for its commit")?;
         for (at, voter) in self.missing_on.iter().enumerate() {
             let MissingOn {
@@ -53,22 +54,31 @@ impl fmt::Display for PendingCommit {
     }
 }
 
-/// Index of the oldest uncommitted entry, and when it was appended. Cheap to clone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Uncommitted {
+    index: u64,
+    appended: Instant,
+}
+
+/// Tracks the oldest uncommitted entry. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct OldestUncommitted(Arc<Mutex<Option<(u64, Instant)>>>);
+pub struct OldestUncommitted(Arc<Mutex<Option<Uncommitted>>>);
 
 impl OldestUncommitted {
     /// Returns the index of the oldest uncommitted entry, and when it was appended.
     ///
     /// Must be called regularly, because `stages` contains only recent appends.
-    fn update(&self, committed: u64, last: u64, stages: &WriteStages) -> Option<(u64, Instant)> {
+    fn update(&self, committed: u64, last: u64, stages: &WriteStages) -> Option<Uncommitted> {
         let mut oldest = self.0.lock();
         let index = committed + 1;
         *oldest = match *oldest {
             _ if index > last => None,
-            Some((known, since)) if known == index => Some((known, since)),
+            Some(known) if known.index == index => Some(known),
             // An entry that this member has not synced yet was appended just now.
-            _ => Some((index, stages.queued_at(index).unwrap_or_else(Instant::now))),
+            _ => Some(Uncommitted {
+                index,
+                appended: stages.queued_at(index).unwrap_or_else(Instant::now),
+            }),
         };
         *oldest
     }
@@ -84,17 +94,20 @@ impl RaftHandle {
     /// Returns the oldest entry that waits for its commit; `None` if there is none, or if this member is not
     /// the leader.
     pub fn pending_commit(&self) -> Option<PendingCommit> {
-        let (log_index, since) = self.oldest_uncommitted()?;
+        let Uncommitted {
+            index: log_index,
+            appended,
+        } = self.oldest_uncommitted()?;
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         (metrics.state == ServerState::Leader).then(|| PendingCommit {
             log_index,
-            age: since.elapsed(),
+            age: appended.elapsed(),
             missing_on: missing_on(&metrics, log_index, self.timing().outage()),
         })
     }
 
-    fn oldest_uncommitted(&self) -> Option<(u64, Instant)> {
+    fn oldest_uncommitted(&self) -> Option<Uncommitted> {
         let (committed, last) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -137,13 +150,17 @@ mod tests {
         let [first, second] = [20, 10].map(|seconds| Instant::now() - Duration::from_secs(seconds));
         stages.durable(9, first);
         stages.durable(12, second);
-        assert_eq!(oldest.update(7, 12, &stages), Some((8, first)));
+        let expected = Some(Uncommitted {
+            index: 8,
+            appended: first,
+        });
+        assert_eq!(oldest.update(7, 12, &stages), expected);
         // Further appends do not change the age, even if the first one is forgotten.
         (13..10_000).for_each(|index| stages.durable(index, Instant::now()));
-        assert_eq!(oldest.update(7, 9_999, &stages), Some((8, first)));
+        assert_eq!(oldest.update(7, 9_999, &stages), expected);
         let before = Instant::now();
-        let (index, since) = oldest.update(9_999, 10_000, &stages).unwrap();
-        assert!(index == 10_000 && since >= before, "not synced yet");
+        let Uncommitted { index, appended } = oldest.update(9_999, 10_000, &stages).unwrap();
+        assert!(index == 10_000 && appended >= before, "not synced yet");
         assert_eq!(oldest.update(10_000, 10_000, &stages), None);
     }
 

@@ -20,9 +20,11 @@ use nezha_store::index::IndexEntry;
 impl RaftHandle {
     /// From now on, the store reads the corrupt records that clients need from the other members.
     pub fn pass_on_corrupt_reads(&self) {
-        let (raft, runtime) = (self.clone(), tokio::runtime::Handle::current());
+        let raft = self.clone();
+        let runtime = tokio::runtime::Handle::current();
         self.store.set_remote_records(Box::new(move |wanted| {
-            let (raft, (sender, fetched)) = (raft.clone(), mpsc::channel());
+            let raft = raft.clone();
+            let (sender, fetched) = mpsc::channel();
             runtime.spawn(async move { sender.send(raft.fetch_records(wanted).await) });
             let record = |fetched| match fetched {
                 Fetched::Record(record) => Some(record),

@@ -18,9 +18,9 @@ use crate::types::{LogId, MemberAddrs, NodeId, TypeConfig, is_quorum};
 /// A member of the cluster.
 #[derive(Debug, Clone)]
 pub struct MemberInfo {
-    /// Node id.
+    /// The member's id in the Raft membership.
     pub id: NodeId,
-    /// Name and addresses.
+    /// Name and addresses, as the membership records them.
     pub node: MemberAddrs,
     /// True: voter; false: learner.
     pub voter: bool,
@@ -49,11 +49,11 @@ pub struct RaftStatus {
     pub last_log_index: u64,
     /// Committed log index, as far as this member knows.
     pub committed: u64,
-    /// Applied log index.
+    /// Index of the last entry that this member has applied.
     pub applied: u64,
     /// Applied log index that is flushed.
     pub flushed: u64,
-    /// Purged log index.
+    /// Index of the last entry that this member has purged from its log.
     pub purged: u64,
     /// Log index of the last snapshot.
     pub snapshot: u64,

@@ -45,7 +45,8 @@ impl RaftHandle {
             // Boxed, so that the future of other writes stays small.
             Box::pin(self.clock.propose(&self.raft, &self.store)).await;
         }
-        let (mut write, mut _admitted) = (self.raft.write(command), None);
+        let mut write = self.raft.write(command);
+        let mut _admitted = None;
         if let Some(id) = id {
             _admitted = self.fences.admit(&id).await;
             if _admitted.is_none() {

@@ -9,7 +9,7 @@ use nezha_api::peer::IdentifyResponse;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::rank::Handicap;
+use super::rank::UnfitReason;
 use crate::timing::Timing;
 
 /// The longest delay, as a multiple of the first one.
@@ -25,8 +25,8 @@ pub(crate) struct Backoff {
 
 impl Backoff {
     /// Returns the backoff of another member that applies to a transfer for `reason`.
-    pub(crate) fn of(member: &IdentifyResponse, reason: Handicap) -> Self {
-        if reason != Handicap::SlowDisk {
+    pub(crate) fn of(member: &IdentifyResponse, reason: UnfitReason) -> Self {
+        if reason != UnfitReason::SlowDisk {
             return Self::default();
         }
         Self {
@@ -50,21 +50,32 @@ impl Backoff {
     }
 }
 
-/// The reason, the end and the delay of the last transfer of this member.
+#[derive(Clone, Copy)]
+struct Transfer {
+    reason: UnfitReason,
+    ended: Instant,
+    delay: Duration,
+}
+
+/// The last transfer of leadership away from this member.
 #[derive(Default)]
-pub(crate) struct LastTransfer(Mutex<Option<(Handicap, Instant, Duration)>>);
+pub(crate) struct LastTransfer(Mutex<Option<Transfer>>);
 
 impl LastTransfer {
-    pub(crate) fn record(&self, reason: Handicap, delay: Duration) {
-        *self.0.lock() = Some((reason, Instant::now(), delay));
+    pub(crate) fn record(&self, reason: UnfitReason, delay: Duration) {
+        *self.0.lock() = Some(Transfer {
+            reason,
+            ended: Instant::now(),
+            delay,
+        });
     }
 
     /// Returns the backoff for `reason`. A transfer for a slow disk must not delay one for a full disk.
-    pub(crate) fn backoff(&self, reason: Handicap) -> Backoff {
+    pub(crate) fn backoff(&self, reason: UnfitReason) -> Backoff {
         match *self.0.lock() {
-            Some((last, end, delay)) if last == reason => Backoff {
-                delay,
-                elapsed: end.elapsed(),
+            Some(last) if last.reason == reason => Backoff {
+                delay: last.delay,
+                elapsed: last.ended.elapsed(),
             },
             _ => Backoff::default(),
         }
@@ -80,13 +91,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_delay_doubles_until_a_transfer_suffices() {
         let (last, timing) = (LastTransfer::default(), Timing::default());
-        let backoff = || last.backoff(Handicap::SlowDisk);
+        let backoff = || last.backoff(UnfitReason::SlowDisk);
         for seconds in [5, 10, 20, 40, 80, 160, 160] {
             let delay = backoff().next_delay(timing);
             assert_eq!(delay.as_secs(), seconds);
-            last.record(Handicap::SlowDisk, delay);
+            last.record(UnfitReason::SlowDisk, delay);
             assert!(backoff().is_running());
-            assert!(!last.backoff(Handicap::NoSpace).is_running());
+            assert!(!last.backoff(UnfitReason::NoSpace).is_running());
             sleep(delay).await;
             assert!(!backoff().is_running());
         }

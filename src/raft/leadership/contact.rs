@@ -132,8 +132,8 @@ impl LeaderContact {
             // A majority has just elected this leader. It serves calls when the responses to its first
             // appends arrive.
             _ => {
-                (state.last_append, state.changing_until) =
-                    (Some((vote, now)), Some(now + self.timing.leader_timeout()))
+                state.last_append = Some((vote, now));
+                state.changing_until = Some(now + self.timing.leader_timeout());
             }
         }
     }

@@ -4,6 +4,8 @@
 //! slow disks, each election would therefore end the previous one. This timer starts after the sync, and
 //! doubles with each election that has found no leader. It does so at all members that have voted, because
 //! each of them could start the next election. (Randomized timeouts: Ongaro's dissertation, section 3.4.)
+//!
+//! Each election of this timer begins with a pre-vote, from Ongaro's dissertation, section 9.6.
 
 use std::time::Duration;
 

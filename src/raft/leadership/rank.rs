@@ -9,8 +9,8 @@ use crate::types::NodeId;
 
 /// Why a member should not lead. The later ones are worse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Handicap {
-    /// No reason.
+pub enum UnfitReason {
+    /// The member is fit to lead.
     None,
     /// Its writes keep waiting for slow syncs.
     SlowDisk,
@@ -23,7 +23,7 @@ pub enum Handicap {
     /// A write of a file other than the log fails or hangs.
     CannotWrite,
     /// A sync has lasted longer than an election timeout plus the time for its bytes. No member with this or
-    /// a worse handicap receives leadership.
+    /// a worse reason receives leadership.
     HangingDisk,
     /// It makes no progress with committed entries.
     CannotApply,
@@ -37,12 +37,12 @@ pub enum Handicap {
     Unreachable,
 }
 
-impl Handicap {
-    /// Returns the worst handicap of a member.
+impl UnfitReason {
+    /// Returns the worst reason why a member should not lead.
     pub(crate) fn of(member: &IdentifyResponse) -> Self {
         // Members of 0.2.0 report only the bytes.
         let lacks_space = member.lacks_space || member.disk_bytes > 0 && member.available_bytes == 0;
-        let handicaps = [
+        let reasons = [
             (!member.initialized, Self::Unreachable),
             (member.is_stopping, Self::Stopping),
             (member.is_minority, Self::Minority),
@@ -55,11 +55,11 @@ impl Handicap {
             (member.is_tie_breaker, Self::TieBreaker),
             (member.is_disk_slow, Self::SlowDisk),
         ];
-        let worst = handicaps.into_iter().find(|(applies, _)| *applies);
-        worst.map_or(Self::None, |(_, handicap)| handicap)
+        let worst = reasons.into_iter().find(|(applies, _)| *applies);
+        worst.map_or(Self::None, |(_, unfit_reason)| unfit_reason)
     }
 
-    /// Whether a transfer from a leader with the handicap `own` helps. A full disk is as bad as corrupt
+    /// Whether a transfer from a leader unfit for `own` helps. A full disk is as bad as corrupt
     /// or unwritable files.
     pub(crate) fn is_better_than(self, own: Self) -> bool {
         let is_equally_bad = self == Self::NoSpace && matches!(own, Self::Corruption | Self::CannotWrite);
@@ -68,7 +68,7 @@ impl Handicap {
 }
 
 /// Completes "the member ...".
-impl fmt::Display for Handicap {
+impl fmt::Display for UnfitReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::None => "is healthy",
@@ -88,13 +88,13 @@ impl fmt::Display for Handicap {
 }
 
 /// Returns the rank of a member whose log ends at `log_index`. The lowest one is the best leader.
-pub(crate) fn rank(member: &IdentifyResponse, log_index: u64) -> (Handicap, Reverse<u64>, NodeId) {
-    (Handicap::of(member), Reverse(log_index), member.node_id)
+pub(crate) fn rank(member: &IdentifyResponse, log_index: u64) -> (UnfitReason, Reverse<u64>, NodeId) {
+    (UnfitReason::of(member), Reverse(log_index), member.node_id)
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Handicap::*;
+    use super::UnfitReason::*;
 
     #[test]
     fn leadership_never_moves_back_and_forth() {

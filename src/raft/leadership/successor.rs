@@ -6,7 +6,7 @@ use std::time::Duration;
 use nezha_api::peer::IdentifyResponse;
 
 use super::backoff::Backoff;
-use super::rank::Handicap;
+use super::rank::UnfitReason;
 use crate::timing::Timing;
 use crate::types::NodeId;
 
@@ -18,8 +18,8 @@ const LINK_MARGIN: u32 = 2;
 /// The origin of a transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Trigger {
-    /// The leader has a handicap. It transfers leadership only if the cluster gains by it.
-    Handicap,
+    /// The leader is unfit. It transfers leadership only if the cluster gains by it.
+    Unfit,
     /// An operator or a planned stop requires the transfer.
     Request,
 }
@@ -28,8 +28,8 @@ pub(crate) enum Trigger {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Voter {
     pub(crate) id: NodeId,
-    pub(crate) handicap: Handicap,
-    /// Whether it has corrupt files, even if it also has a worse handicap.
+    pub(crate) unfit_reason: UnfitReason,
+    /// Whether it has corrupt files, even if it also has a worse reason.
     pub(crate) is_corrupt: bool,
     /// Cost of its recent syncs: see `log/sync_monitor.rs`. `None` if it has had none.
     pub(crate) sync_cost: Option<Duration>,
@@ -41,8 +41,8 @@ pub(crate) struct Voter {
 }
 
 impl Voter {
-    /// Converts the response of the voter `id` to a leader with the handicap `reason`.
-    pub(crate) fn new(id: NodeId, state: &IdentifyResponse, reason: Handicap, timing: Timing) -> Self {
+    /// Converts the response of the voter `id` to a leader that is unfit for `reason`.
+    pub(crate) fn new(id: NodeId, state: &IdentifyResponse, reason: UnfitReason, timing: Timing) -> Self {
         let sync_cost = match state.sync_cost_us {
             Some(0) => None,
             Some(micros) => Some(Duration::from_micros(micros)),
@@ -51,7 +51,7 @@ impl Voter {
         };
         Self {
             id,
-            handicap: Handicap::of(state),
+            unfit_reason: UnfitReason::of(state),
             is_corrupt: state.is_corrupt,
             sync_cost,
             round_trip: Duration::ZERO,
@@ -75,7 +75,7 @@ pub(crate) enum NoTransfer {
 /// Why a voter does not receive leadership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Obstacle {
-    Handicap(Handicap),
+    Unfit(UnfitReason),
     NotFaster,
     Lag,
     /// It may need a corrupt entry. The transfer would then fail, and stop all writes.
@@ -86,10 +86,10 @@ pub(crate) enum Obstacle {
 impl fmt::Display for Obstacle {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Handicap(Handicap::Unreachable) => {
+            Self::Unfit(UnfitReason::Unreachable) => {
                 f.write_str("is unreachable; start it, or choose another member")
             }
-            Self::Handicap(handicap) => write!(f, "{handicap}; choose another member"),
+            Self::Unfit(unfit_reason) => write!(f, "{unfit_reason}; choose another member"),
             Self::NotFaster => f.write_str("is not clearly faster"),
             Self::Lag => f.write_str("lags"),
             Self::LagBehindCorruption => f.write_str(
@@ -99,7 +99,7 @@ impl fmt::Display for Obstacle {
     }
 }
 
-/// Returns the voter that should receive leadership now. With [`Trigger::Handicap`], `others` must contain
+/// Returns the voter that should receive leadership now. With [`Trigger::Unfit`], `others` must contain
 /// all other voters, including the unreachable ones.
 ///
 /// A write waits for a majority, and for the sync of the leader, which applies only durable entries. Another
@@ -109,9 +109,9 @@ pub(crate) fn choose_successor(
     leader: &Voter,
     others: &[Voter],
 ) -> Result<Voter, NoTransfer> {
-    if trigger == Trigger::Handicap {
-        // With the worse handicaps, the leader serves no writes that a transfer could interrupt.
-        let serves_writes = leader.handicap < Handicap::HangingDisk;
+    if trigger == Trigger::Unfit {
+        // With the worse reasons, the leader serves no writes that a transfer could interrupt.
+        let serves_writes = leader.unfit_reason < UnfitReason::HangingDisk;
         if serves_writes
             && others
                 .iter()
@@ -125,7 +125,8 @@ pub(crate) fn choose_successor(
             return Err(NoTransfer::NoFasterMajority);
         }
     }
-    let (mut candidates, mut obstacles) = (Vec::new(), Vec::new());
+    let mut candidates = Vec::new();
+    let mut obstacles = Vec::new();
     for voter in others {
         match obstacle(trigger, voter, leader) {
             Some(obstacle) => obstacles.push((voter.id, obstacle)),
@@ -133,7 +134,7 @@ pub(crate) fn choose_successor(
         }
     }
     // Writes stop until the successor has caught up.
-    let rank = |voter: &Voter| (voter.lag, voter.handicap, voter.sync_cost, voter.id);
+    let rank = |voter: &Voter| (voter.lag, voter.unfit_reason, voter.sync_cost, voter.id);
     candidates
         .into_iter()
         .min_by_key(rank)
@@ -141,36 +142,42 @@ pub(crate) fn choose_successor(
 }
 
 fn has_bad_disk(voter: &Voter) -> bool {
-    matches!(voter.handicap, Handicap::SlowDisk | Handicap::HangingDisk)
+    matches!(
+        voter.unfit_reason,
+        UnfitReason::SlowDisk | UnfitReason::HangingDisk
+    )
 }
 
 /// Whether `voter` would acknowledge a write clearly before the disk of `leader` has synced it.
 fn is_clearly_faster(voter: &Voter, leader: &Voter) -> bool {
     let is_working = !matches!(
-        voter.handicap,
-        Handicap::HangingDisk | Handicap::BrokenLinks | Handicap::Stopping | Handicap::Unreachable
+        voter.unfit_reason,
+        UnfitReason::HangingDisk
+            | UnfitReason::BrokenLinks
+            | UnfitReason::Stopping
+            | UnfitReason::Unreachable
     );
     // Only a recent sync of the same writes proves a disk. But a hang soon leaves the followers idle, and
     // any majority that works is better than a hang.
-    let is_proven = voter.sync_cost.is_some() && voter.lag == 0 && voter.handicap != Handicap::NoSpace;
-    let needs_proof = leader.handicap == Handicap::SlowDisk;
+    let is_proven = voter.sync_cost.is_some() && voter.lag == 0 && voter.unfit_reason != UnfitReason::NoSpace;
+    let needs_proof = leader.unfit_reason == UnfitReason::SlowDisk;
     let acknowledged = voter.sync_cost.unwrap_or_default() * DISK_MARGIN + voter.round_trip * LINK_MARGIN;
     is_working && (is_proven || !needs_proof) && Some(acknowledged) <= leader.sync_cost
 }
 
 fn obstacle(trigger: Trigger, voter: &Voter, leader: &Voter) -> Option<Obstacle> {
     let is_requested = trigger == Trigger::Request;
-    let may_lead = match voter.handicap {
-        Handicap::None | Handicap::SlowDisk | Handicap::NoSpace if is_requested => true,
+    let may_lead = match voter.unfit_reason {
+        UnfitReason::None | UnfitReason::SlowDisk | UnfitReason::NoSpace if is_requested => true,
         // The costs decide between two slow disks.
-        Handicap::SlowDisk if leader.handicap == Handicap::SlowDisk => true,
-        handicap => handicap.is_better_than(leader.handicap),
+        UnfitReason::SlowDisk if leader.unfit_reason == UnfitReason::SlowDisk => true,
+        unfit_reason => unfit_reason.is_better_than(leader.unfit_reason),
     };
     if !may_lead {
-        Some(Obstacle::Handicap(voter.handicap))
+        Some(Obstacle::Unfit(voter.unfit_reason))
     } else if voter.lag > 0 && leader.is_corrupt {
         Some(Obstacle::LagBehindCorruption)
-    } else if is_requested || leader.handicap > Handicap::HangingDisk {
+    } else if is_requested || leader.unfit_reason > UnfitReason::HangingDisk {
         None
     } else if voter.lag > 0 {
         Some(Obstacle::Lag)

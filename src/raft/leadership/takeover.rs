@@ -1,4 +1,6 @@
 //! Handles the announcement of a transfer of leadership at a follower.
+//!
+//! Leadership transfer is from Ongaro's dissertation, section 3.10.
 
 use openraft::errors::Fatal;
 use openraft::raft::{FlushPoint, TransferLeaderRequest};

@@ -51,7 +51,7 @@ fn bumps_revision(entry: &Entry) -> bool {
 
 /// A store whose log this thread writes. Blocking: every method.
 pub struct OfflineStore {
-    /// The store.
+    /// The open store, which no Raft instance uses.
     pub store: Store,
     writer: Writer,
 }
@@ -160,7 +160,8 @@ impl OfflineStore {
             requests.push(Request::Auth(AuthChange { change }));
         }
         if !keeps_revision && !planted!("restore-keeps-revision") {
-            let (revision, clock_ms) = (self.store.index().revision(), self.store.executor().clock_ms());
+            let revision = self.store.index().revision();
+            let clock_ms = self.store.executor().clock_ms();
             // The history starts now: it has no state of the time since the backup.
             requests.push(Request::ClockMs(clock_ms));
             requests.push(Request::ForceRevision(raised_revision(revision, clock_ms)));

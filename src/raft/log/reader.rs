@@ -153,7 +153,8 @@ impl LogReader {
         durable.wait_for(|at| *at >= seq).await.map_err(|_| {
             io::Error::other("the log writer stopped before the entries to apply were durable")
         })?;
-        let (log, inline_max) = (self.log.clone(), self.inline_max);
+        let log = self.log.clone();
+        let inline_max = self.inline_max;
         let mut entries = log.cached_entries_without_values(range.clone(), inline_max);
         if entries.as_ref().is_ok_and(Vec::is_empty) {
             let read = move || log.entries_without_values(range, inline_max);

@@ -159,7 +159,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             _ => 0,
         });
         PUT_BYTES.inc_by(put_bytes.sum());
-        let (stages, queued) = (self.stages.clone(), Instant::now());
+        let stages = self.stages.clone();
+        let queued = Instant::now();
         let last_index = entries.last().map_or(0, |entry| entry.log_id.index);
         let done: SyncCallback = Box::new(move |result| {
             stages.durable(last_index, queued);

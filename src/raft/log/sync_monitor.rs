@@ -96,7 +96,8 @@ impl SyncMonitor {
 
     /// Records that the submissions up to `seq` are durable.
     pub fn synced(&self, seq: Seq) {
-        let (syncs, now) = (&mut *self.0.lock(), Instant::now());
+        let syncs = &mut *self.0.lock();
+        let now = Instant::now();
         syncs.durable = seq;
         let count = syncs.pending.partition_point(|each| each.seq <= seq);
         let bytes = syncs.pending.drain(..count).map(|each| each.bytes).sum();
@@ -107,7 +108,8 @@ impl SyncMonitor {
     }
 
     pub fn latency(&self) -> DiskLatency {
-        let (syncs, now) = (&mut *self.0.lock(), Instant::now());
+        let syncs = &mut *self.0.lock();
+        let now = Instant::now();
         syncs.expire(now);
         let election = syncs.timing.election;
         let running = syncs.started.map(|started| now - started);
@@ -129,7 +131,8 @@ impl SyncMonitor {
 impl Syncs {
     fn record(&mut self, now: Instant, took: Duration, bytes: u64) {
         self.expire(now);
-        let (cost, election) = (cost(took, bytes), self.timing.election);
+        let cost = cost(took, bytes);
+        let election = self.timing.election;
         if cost >= SLOW_SYNC {
             // One stall, however long, makes no slow disk.
             self.slow_wait += took.min(election);

@@ -87,17 +87,24 @@ impl WriteStages {
     }
 }
 
+/// When the log writer began and ended one group of entries.
+#[derive(Debug)]
+struct GroupTime {
+    started: Instant,
+    ended: Instant,
+}
+
 /// Durations of the log's groups.
 #[derive(Debug, Default)]
 pub struct GroupTimes {
-    /// Start and end of the last groups.
-    recent: Mutex<VecDeque<(Instant, Instant)>>,
+    recent: Mutex<VecDeque<GroupTime>>,
 }
 
 impl GroupTimes {
     pub fn record(&self, took: Duration) {
         let ended = Instant::now();
-        push(&mut self.recent.lock(), (ended - took, ended));
+        let started = ended - took;
+        push(&mut self.recent.lock(), GroupTime { started, ended });
         LOG_SYNC_SECONDS.observe(took.as_secs_f64());
     }
 
@@ -105,7 +112,7 @@ impl GroupTimes {
     /// old.
     fn start_of(&self, durable: Instant) -> Option<Instant> {
         let recent = self.recent.lock();
-        first_with(&recent, |(_, ended)| *ended >= durable).map(|(started, _)| *started)
+        first_with(&recent, |group| group.ended >= durable).map(|group| group.started)
     }
 }
 

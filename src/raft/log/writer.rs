@@ -41,9 +41,12 @@ impl LogWriter {
         });
         let (tx, durable) = watch::channel(log.durable_seq());
         let times = Arc::new(GroupTimes::default());
-        let (run_times, step_times) = (times.clone(), times.clone());
+        let run_times = times.clone();
+        let step_times = times.clone();
         let run_syncs = syncs.clone();
-        let (run_tx, run_executor, step_executor) = (tx.clone(), executor.clone(), executor.clone());
+        let run_tx = tx.clone();
+        let run_executor = executor.clone();
+        let step_executor = executor.clone();
         let run = move |writer: Writer| {
             let result = writer.run(|seq, took| {
                 run_times.record(took);

@@ -102,7 +102,8 @@ impl<Q: Message, A: Message + Default> CallStream<Q, A> {
         path: &'static str,
     ) -> Self {
         Self::open(|requests| async move {
-            let (mut grpc, mut request) = (Grpc::new(channel), Request::new(requests));
+            let mut grpc = Grpc::new(channel);
+            let mut request = Request::new(requests);
             identity.sign(request.metadata_mut(), target);
             grpc.ready()
                 .await
@@ -121,7 +122,8 @@ impl<Q: Message, A: Message + Default> CallStream<Q, A> {
         S: Stream<Item = Result<CallMessage, Status>> + Send + Unpin,
     {
         let calls = Arc::<Mutex<Calls>>::default();
-        let (responses, shared) = (connect(Requests(calls.clone())), calls.clone());
+        let responses = connect(Requests(calls.clone()));
+        let shared = calls.clone();
         let receive_task = tokio::spawn(async move {
             let end = async { receive(responses.await?, &shared).await }.await;
             shared.lock().close(end.err());
@@ -182,7 +184,8 @@ struct CancelOnDrop<'a>(&'a Mutex<Calls>, u64);
 
 impl Drop for CancelOnDrop<'_> {
     fn drop(&mut self) {
-        let (mut calls, id) = (self.0.lock(), self.1);
+        let mut calls = self.0.lock();
+        let id = self.1;
         if calls.waiting.remove(&id).is_some() && calls.unsent.remove(&id).is_none() {
             calls.unsent.insert(id, None);
             calls.waker.wake();
@@ -230,7 +233,8 @@ where
     F: Future<Output = (A, G)> + Send,
 {
     let (metadata, mut extensions, requests) = request.into_parts();
-    let (from, checker) = (identity.check(&metadata)?, identity.clone());
+    let from = identity.check(&metadata)?;
+    let checker = identity.clone();
     let requests = requests.map(move |message| checker.check(&metadata).and(message));
     let stop = extensions.remove().expect("the port adds it");
     let responses = run_calls(requests, stop, move |request| handler(from, request));
@@ -256,7 +260,8 @@ where
         let _ = sender.send((Ok(CallMessage { id, message }), guard));
     };
     let serving = async move {
-        let (mut running, mut aborts) = (FuturesUnordered::new(), BTreeMap::<u64, AbortHandle>::new());
+        let mut running = FuturesUnordered::new();
+        let mut aborts = BTreeMap::<u64, AbortHandle>::new();
         loop {
             tokio::select! {
                 biased;

@@ -1,5 +1,6 @@
 //! `RaftNetworkV2` over gRPC, with separate connections for replication, control messages and snapshots.
 
+mod append_stream;
 mod attempts;
 mod commit_delay;
 mod control;
@@ -8,9 +9,9 @@ mod own_calls;
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::AtomicU32;
 
-use futures::{FutureExt, Stream, StreamExt, stream};
+use futures::{FutureExt, Stream, stream};
 use nezha_api::peer;
 use nezha_api::peer::peer_service_client::PeerServiceClient;
 use nezha_transport::{Dialer, MemberChannel};
@@ -22,15 +23,13 @@ use openraft::raft::{
     AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
     VoteRequest, VoteResponse,
 };
-use tokio::sync::{mpsc, oneshot};
-use tokio::time::Instant;
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Status, Streaming};
 
 use self::commit_delay::CommitDelay;
 use super::connections::{ConnectionClass, Connections, client_with_stream};
 use super::identity::PeerIdentity;
-use super::inflights::Inflights;
 use super::links::{LinkMonitor, Links};
 use super::read_calls::ReadCalls;
 use crate::leadership::contact::LeaderContact;
@@ -40,17 +39,8 @@ use crate::settings::RaftSettings;
 use crate::snapshot::{Snapshot, SnapshotData, SnapshotSender, SnapshotTransport, TransferLimits};
 use crate::state_machine::Raft;
 use crate::timing::Timing;
-use crate::types::codec::{
-    append_result, entry_bytes, entry_to_peer, invalid_data, log_id_to_peer, vote_to_peer,
-};
+use crate::types::codec::{entry_to_peer, log_id_to_peer, vote_to_peer};
 use crate::types::{MemberAddrs, NodeId, TypeConfig, Vote};
-
-/// Maximum bytes in flight to one follower. One request is always allowed.
-const WINDOW_BYTES: u64 = 8 << 20;
-
-/// Maximum number of consecutive append streams without progress before a pause. openraft opens a stream for
-/// each step when it searches for the last entry that both logs have.
-const STREAMS_WITHOUT_PROGRESS_MAX: u32 = 32;
 
 /// Creates clients for peers.
 #[derive(Clone)]
@@ -105,7 +95,6 @@ impl NetworkFactory {
         }
     }
 
-    /// Identity of this member.
     pub(crate) fn identity(&self) -> &Arc<PeerIdentity> {
         &self.identity
     }
@@ -145,7 +134,7 @@ pub struct PeerClient {
     network: NetworkFactory,
     target: NodeId,
     class: ConnectionClass,
-    /// Consecutive append streams without progress.
+    /// Counts the append streams since the last accepted request.
     streams_without_progress: Arc<AtomicU32>,
 }
 
@@ -190,119 +179,6 @@ impl PeerClient {
 
     fn network_error(&self, error: io::Error) -> RPCError<TypeConfig> {
         RPCError::Network(NetworkError::new(&error))
-    }
-
-    async fn stream_append_pipelined<'s, S>(
-        &'s mut self,
-        input: S,
-    ) -> Result<BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>, RPCError<TypeConfig>>
-    where
-        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
-    {
-        // Without this pause, openraft would retry in a busy loop if the peer always rejects the entries, for
-        // example because it lost acknowledged entries.
-        if self.streams_without_progress.fetch_add(1, Ordering::Relaxed) >= STREAMS_WITHOUT_PROGRESS_MAX {
-            tokio::time::sleep(self.network.timing.heartbeat).await;
-        }
-        let inflights = Arc::new(Inflights::new(WINDOW_BYTES));
-        let (purge_limit, contact) = (self.network.purge_limit.clone(), self.network.contact.clone());
-        // The log reader returns no entries at a corrupt one, and its repair purges it. openraft postpones
-        // this purge until the stream fails, and then sends a snapshot.
-        let blocks_purge = Arc::new(AtomicBool::new(false));
-        // The last entry that the member is known to have.
-        let matched = Arc::new(AtomicU64::new(u64::MAX));
-        let (blocks, purges, first) = (blocks_purge.clone(), purge_limit.clone(), matched.clone());
-        let input = input.inspect(move |request| {
-            let sent = request.prev_log_id.map_or(0, |id| id.index);
-            first.fetch_min(sent, Ordering::Relaxed);
-            blocks.store(
-                request.entries.is_empty() && purges.is_requested_after(sent),
-                Ordering::Relaxed,
-            );
-        });
-        let input = Box::pin(
-            self.network
-                .commit_delay
-                .clone()
-                .delay(self.target, input, inflights.clone()),
-        );
-        let outbound = stream::unfold((input, inflights.clone()), move |(mut input, inflights)| {
-            let (purge_limit, contact) = (purge_limit.clone(), contact.clone());
-            async move {
-                inflights.wait_for_capacity().await;
-                let request = input.next().await?;
-                let bytes = request.entries.iter().map(entry_bytes).sum::<u64>() + 64;
-                inflights.add(request.entries.len(), bytes);
-                Some((
-                    append_to_peer(request, &purge_limit, &contact),
-                    (input, inflights),
-                ))
-            }
-        });
-        // The connection would otherwise keep the requests open after the responses are dropped.
-        let (guard, dropped) = oneshot::channel::<()>();
-        let inbound = self.open_append_stream(outbound.take_until(dropped)).await?;
-        let this = &*self;
-        let state = (inbound, inflights, (guard, matched), None);
-        let responses = stream::unfold(Some(state), move |state| async move {
-            let (mut inbound, inflights, (guard, matched), mut delays_purge_since) = state?;
-            let (timing, purges) = (&this.network.timing, &this.network.purge_limit);
-            // No timeout, because a large entry may take any time. The connection ends if the peer is lost.
-            let message = loop {
-                // openraft postpones a purge until this member has the entries. A slow or hanging member
-                // would delay gc, and so stall the writes.
-                if !purges.is_requested_after(matched.load(Ordering::Relaxed)) {
-                    delays_purge_since = None;
-                } else if delays_purge_since.get_or_insert_with(Instant::now).elapsed() >= timing.silence() {
-                    break Err(Status::aborted("the member lags behind a purge of the log"));
-                }
-                if let Ok(message) = tokio::time::timeout(timing.heartbeat, inbound.message()).await {
-                    break message;
-                }
-            };
-            match message {
-                Ok(None) => None,
-                Ok(Some(response)) if inflights.free_oldest() => match append_result(response) {
-                    Ok(result) => {
-                        if result.is_ok() {
-                            this.streams_without_progress.store(0, Ordering::Relaxed);
-                        }
-                        if let Ok(Some(last)) = &result {
-                            matched.store(last.index, Ordering::Relaxed);
-                        }
-                        let state = (inbound, inflights, (guard, matched), delays_purge_since);
-                        Some((Ok(result), Some(state)))
-                    }
-                    Err(error) => Some((Err(this.network_error(error)), None)),
-                },
-                Ok(Some(_)) => Some((
-                    Err(this.network_error(invalid_data("response without a request"))),
-                    None,
-                )),
-                Err(status) => Some((Err(this.to_rpc_error(status)), None)),
-            }
-        });
-        Ok(Box::pin(responses.map(move |response| {
-            if blocks_purge.load(Ordering::Relaxed) {
-                return Err(this.network_error(invalid_data("the next log entry is being purged")));
-            }
-            response
-        })))
-    }
-
-    async fn open_append_stream(
-        &self,
-        outbound: impl Stream<Item = peer::AppendRequest> + Send + 'static,
-    ) -> Result<Streaming<peer::AppendResponse>, RPCError<TypeConfig>> {
-        let opened = client_with_stream(self.channel(ConnectionClass::Bulk)?, outbound)
-            .append_stream(self.request(stream::empty()))
-            .await
-            .map_err(|status| self.to_rpc_error(status))?;
-        self.network
-            .identity
-            .verify(opened.metadata(), self.target)
-            .map_err(|s| self.to_rpc_error(s))?;
-        Ok(opened.into_inner())
     }
 }
 

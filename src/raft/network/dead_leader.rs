@@ -39,7 +39,8 @@ impl LeaderProbe {
         let identity = self.network.identity();
         loop {
             identity.append_stream_ended.notified().await;
-            let (leader, timing) = (self.vote(), self.network.timing);
+            let leader = self.vote();
+            let timing = self.network.timing;
             let attempts = async {
                 let mut pause = timing.heartbeat / FIRST_PAUSE_DIVISOR;
                 while self.vote() == leader && !identity.has_append_stream() && !self.replace(leader).await {
@@ -62,7 +63,8 @@ impl LeaderProbe {
 
     /// Checks whether this member follows the leader with this vote, and whether its port refuses.
     pub(super) async fn probe(&self, leader: Vote) -> ProbeLeaderResponse {
-        let (id, membership) = (leader.leader_id.node_id, self.membership());
+        let id = leader.leader_id.node_id;
+        let membership = self.membership();
         let is_followed = leader.committed && id != *self.raft.node_id() && self.vote() == leader;
         let is_refused = match membership.membership().get_node(&id).filter(|_| is_followed) {
             Some(node) => self.network.is_refused_by(id, node).await,
@@ -91,7 +93,8 @@ impl LeaderProbe {
 
     /// Returns whether the leader refuses a majority, and a successor has received the request to take over.
     async fn replace(&self, leader: Vote) -> bool {
-        let (me, membership) = (*self.raft.node_id(), self.membership());
+        let me = *self.raft.node_id();
+        let membership = self.membership();
         if !is_voter(&membership, me) {
             return false;
         }
@@ -107,7 +110,8 @@ impl LeaderProbe {
         let requests = others
             .filter(|(id, _)| self.network.links.responds(**id))
             .map(|(id, node)| async move { (*id, self.network.probe_leader(*id, node, &leader).await) });
-        let (mut refused, mut is_unanimous) = (BTreeMap::from([(me, own)]), true);
+        let mut refused = BTreeMap::from([(me, own)]);
+        let mut is_unanimous = true;
         for (id, response) in join_all(requests).await {
             match response {
                 Some(response) if response.is_refused => _ = refused.insert(id, response),

@@ -27,7 +27,7 @@ const REFUSED: &str = "nezha-refused";
 pub struct PeerIdentity {
     /// Cluster id, from IDENTITY.
     pub cluster_id: u64,
-    /// This member's id.
+    /// The id of this member in the Raft membership.
     pub node_id: NodeId,
     /// Random number of the data directory. A wiped directory gets a new one.
     pub incarnation: u64,
@@ -249,10 +249,8 @@ impl PeerIdentity {
 
     /// Checks that a response is from a recorded start of member `target`.
     pub(crate) fn verify(&self, metadata: &MetadataMap, target: NodeId) -> Result<(), Status> {
-        let (cluster, from) = (
-            number(metadata, CLUSTER_ID_HEADER)?,
-            number(metadata, FROM_HEADER)?,
-        );
+        let cluster = number(metadata, CLUSTER_ID_HEADER)?;
+        let from = number(metadata, FROM_HEADER)?;
         if cluster != self.cluster_id || from != target {
             return Err(Status::failed_precondition(format!(
                 "wrong member: expected {target} of cluster {:016x}, connected to {from} of cluster \

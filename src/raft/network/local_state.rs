@@ -9,7 +9,7 @@ use nezha_store::Store;
 use super::identity::PeerIdentity;
 use super::links::Links;
 use crate::leadership::backoff::LastTransfer;
-use crate::leadership::rank::Handicap;
+use crate::leadership::rank::UnfitReason;
 use crate::log::sync_monitor::{DiskLatency, SyncMonitor};
 use crate::state_machine::health::stall::ApplyStall;
 use crate::state_machine::health::{Health, HealthMonitor};
@@ -44,9 +44,11 @@ impl LocalState {
 
     /// Returns the fields of a response to `Identify` that do not depend on the caller.
     pub(crate) fn describe(&self) -> IdentifyResponse {
-        let (marks, disk, health) = (self.store.marks(), self.disk_latency(), self.health());
+        let marks = self.store.marks();
+        let disk = self.disk_latency();
+        let health = self.health();
         let space = *self.store.measured_disk.lock();
-        let backoff = self.last_transfer.backoff(Handicap::SlowDisk);
+        let backoff = self.last_transfer.backoff(UnfitReason::SlowDisk);
         IdentifyResponse {
             node_id: self.identity.node_id,
             initialized: true,

@@ -71,7 +71,8 @@ impl ReadCalls {
         target: NodeId,
         path: &'static str,
     ) -> Result<Arc<CallStream<Q, A>>, Status> {
-        let (addr, mut streams) = (self.identity.addr_of(target).unwrap_or_default(), streams.lock());
+        let addr = self.identity.addr_of(target).unwrap_or_default();
+        let mut streams = streams.lock();
         if let Some((at, stream)) = streams.get(&target)
             && *at == addr
             && !stream.has_ended()

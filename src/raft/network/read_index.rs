@@ -4,6 +4,8 @@
 //! applied it. In a round of the leader, a quorum confirms the leadership. In a round of a follower or a
 //! learner, the member requests the read index from the leader. `read_quorum` selects the members that
 //! confirm the leadership.
+//!
+//! The read index is from Ongaro's dissertation, section 6.4.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -26,7 +26,6 @@ const EXTRA_WAIT: Duration = Duration::from_millis(10);
 /// The state of a leader that has committed an entry in its term.
 pub(super) struct LeaderState {
     vote: Vote,
-    /// The commit index.
     pub(super) committed: u64,
     membership: Arc<StoredMembership>,
 }
@@ -86,7 +85,8 @@ impl LeaderState {
             .voter_ids()
             .filter(|id| *id != self.vote.leader_id.node_id);
         let mut by_distance = BTreeSet::from_iter(others.filter_map(|id| Some((round_trip(id)?, id))));
-        let (mut voters, mut longest) = (Vec::new(), Duration::ZERO);
+        let mut voters = Vec::new();
+        let mut longest = Duration::ZERO;
         while !self.is_quorum_with(&voters) {
             let (round_trip, id) = by_distance.pop_first()?;
             longest = round_trip;

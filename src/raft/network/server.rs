@@ -70,7 +70,7 @@ impl PeerServer {
         }
     }
 
-    /// Identity of this member.
+    /// Returns the identity against which the service checks each request.
     pub fn identity(&self) -> &Arc<PeerIdentity> {
         &self.identity
     }
@@ -275,7 +275,9 @@ impl PeerService for PeerServer {
         if let Some(problem) = addr_problem(&caller.peer_addr, false) {
             return Err(Status::invalid_argument(format!("peer_addr: {problem}")));
         }
-        let (peers, id, token_ttl_ms) = (self.identity.peers.clone(), caller.node_id, caller.token_ttl_ms);
+        let peers = self.identity.peers.clone();
+        let id = caller.node_id;
+        let token_ttl_ms = caller.token_ttl_ms;
         let record = move || {
             peers.record_start(
                 caller.node_id,
@@ -314,7 +316,8 @@ impl PeerService for PeerServer {
             // While the disk is full, requests stay in the connection, and flow control stops the sender.
             .then(move |message| {
                 let bytes = message.as_ref().map_or(0, prost::Message::encoded_len);
-                let (budget, pending) = (budget.clone(), pending.clone());
+                let budget = budget.clone();
+                let pending = pending.clone();
                 async move {
                     let _ = pending.send(budget.admit_append(bytes as u64).await);
                     message
@@ -388,7 +391,8 @@ impl PeerService for PeerServer {
         request: Request<peer::VoteRequest>,
     ) -> Result<Response<peer::VoteResponse>, Status> {
         let from = self.identity.check(request.metadata())?;
-        let (running, message) = (self.running()?, request.into_inner());
+        let running = self.running()?;
+        let message = request.into_inner();
         let mut request = vote_request(message).map_err(malformed)?;
         if message.leader_transfer {
             running.contact.expect_successor();
@@ -445,7 +449,8 @@ impl PeerService for PeerServer {
     }
 
     async fn fence(&self, request: Request<WriteId>) -> Result<Response<peer::FenceResponse>, Status> {
-        let (from, running) = (self.identity.check(request.metadata())?, self.running()?);
+        let from = self.identity.check(request.metadata())?;
+        let running = self.running()?;
         let fence = running.fences.set(&running.raft, request.get_ref()).await;
         let fence = fence.ok_or_else(|| Status::unavailable("this member is not the leader of the write"))?;
         running.probe.network.commit_delay.expedite(from, fence.log_index);
@@ -457,9 +462,11 @@ impl PeerService for PeerServer {
         request: Request<peer::ReadRecordRequest>,
     ) -> Result<Response<peer::ReadRecordResponse>, Status> {
         let from = self.identity.check(request.metadata())?;
-        let (super_version, wanted) = (self.running()?.store.super_version(), request.into_inner());
+        let super_version = self.running()?.store.super_version();
+        let wanted = request.into_inner();
         let find = move || {
-            let (applied, marks) = (super_version.index().state().applied, super_version.marks());
+            let applied = super_version.index().state().applied;
+            let marks = super_version.marks();
             let is_current = applied.is_some_and(|id| id.index >= wanted.log_index) && !marks.is_minority();
             match super_version.find_record(&wanted.key, wanted.log_index, wanted.mod_revision) {
                 Ok(Some(record)) => Ok(record),

@@ -32,10 +32,12 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let meta = snapshot_meta(&state)?;
         let snapshot = SnapshotData::Metadata;
         planted!("purge-past-flushed" => return Ok(Snapshot { meta, snapshot }));
-        let (store, flushing) = (self.store.clone(), index.clone());
+        let store = self.store.clone();
+        let flushing = index.clone();
         let flush = move || store.flush_index(flushing.as_ref());
         retry_until_space(&self.store, "flush index", flush).await?;
-        let (applied, flushed) = (state.applied, index.flushed());
+        let applied = state.applied;
+        let flushed = index.flushed();
         assert!(
             applied.map(|id| id.index) <= flushed.map(|id| id.index),
             "I8: the snapshot at {applied:?} is ahead of the flushed index {flushed:?}"

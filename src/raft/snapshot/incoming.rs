@@ -74,8 +74,13 @@ pub struct IncomingSnapshot(Arc<Mutex<State>>);
 struct State {
     refused: Option<Refused>,
     is_gc_exhausted: bool,
-    /// Id and step of the running transfer.
-    running: Option<(u64, SnapshotStep)>,
+    running: Option<RunningTransfer>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct RunningTransfer {
+    id: u64,
+    step: SnapshotStep,
 }
 
 #[derive(Clone, Copy)]
@@ -88,7 +93,7 @@ struct Refused {
 impl IncomingSnapshot {
     /// Returns the current step; `None` if this member needs no snapshot.
     pub fn step(&self) -> Option<SnapshotStep> {
-        let running = self.0.lock().running.map(|(_, step)| step);
+        let running = self.0.lock().running.map(|transfer| transfer.step);
         running.or_else(|| Some(SnapshotStep::Refused(self.refused()?.reason)))
     }
 
@@ -134,13 +139,20 @@ impl IncomingSnapshot {
     }
 
     pub(super) fn set_step(&self, transfer_id: u64, step: SnapshotStep) {
-        self.0.lock().running = Some((transfer_id, step));
+        self.0.lock().running = Some(RunningTransfer {
+            id: transfer_id,
+            step,
+        });
     }
 
     /// Records the end of a transfer, unless another one has replaced it.
     pub(super) fn end(&self, transfer_id: u64) {
         let mut state = self.0.lock();
-        if state.running.take_if(|(id, _)| *id == transfer_id).is_some() {
+        if state
+            .running
+            .take_if(|transfer| transfer.id == transfer_id)
+            .is_some()
+        {
             // A header that was refused in the meantime has competed with this transfer for space.
             state.refused = None;
         }

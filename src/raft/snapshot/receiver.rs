@@ -272,7 +272,8 @@ impl Transfer {
             return Ok(());
         }
         let store = self.shared.store.clone();
-        let (executor, reserve_bytes) = (store.executor().clone(), store.disk_budget().reserve_bytes());
+        let executor = store.executor().clone();
+        let reserve_bytes = store.disk_budget().reserve_bytes();
         let measuring = executor.spawn_blocking(move || store.disk_space());
         // No keep-alive may be sent yet: the sender starts to send chunks after the first response.
         let measured = timeout(self.shared.timeouts.progress, measuring).await;
@@ -296,7 +297,8 @@ impl Transfer {
         let executor = store.executor().clone();
         let opening = executor.spawn_blocking(move || store.begin_install());
         let mut incoming = DropOnBlocking::new(&executor, to_status(self.wait_for_disk(opening).await?)?);
-        let (mut chunks, mut bytes) = (0, 0);
+        let mut chunks = 0;
+        let mut bytes = 0;
         loop {
             self.respond(Progress::Staged(chunks));
             self.set_step(SnapshotStep::Receiving {
@@ -306,7 +308,8 @@ impl Transfer {
             });
             match self.next_chunk(chunks).await {
                 Ok(Some(data)) => {
-                    (chunks, bytes) = (chunks + 1, bytes + data.len() as u64);
+                    chunks += 1;
+                    bytes += data.len() as u64;
                     // A sender that reconnects during the write must continue after this chunk.
                     self.progress = Progress::Staged(chunks);
                     incoming = self.stage(incoming, data).await?;

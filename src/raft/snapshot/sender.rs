@@ -260,7 +260,8 @@ impl<'a> SnapshotSender<'a> {
             self.is_read = true;
             return Ok(());
         };
-        let (number, bytes) = (self.window.next_number(), data.len() as u64);
+        let number = self.window.next_number();
+        let bytes = data.len() as u64;
         self.bytes += bytes;
         let checksum = chunk_checksum(number, &data);
         self.window.push(peer::SnapshotChunk {

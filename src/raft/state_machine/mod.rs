@@ -174,7 +174,8 @@ impl StateMachine {
         if !due || self.flushing.swap(true, Ordering::AcqRel) {
             return;
         }
-        let (flushing, store) = (self.flushing.clone(), self.store.clone());
+        let flushing = self.flushing.clone();
+        let store = self.store.clone();
         self.store.executor().spawn_detached(move || {
             let mut pause = FLUSH_RETRY_PAUSE;
             // Uses the current index on each attempt, because a snapshot may have replaced it.
@@ -283,7 +284,8 @@ async fn apply_entries(
             Err(io::Error::other(error))
         }
         Err(error @ IndexError::Corruption { .. }) => {
-            let (text, marks) = (error.to_string(), store.marks());
+            let text = error.to_string();
+            let marks = store.marks();
             let _ = store.fatal_cause.set(FatalCause::Corruption);
             let _ = store
                 .executor()
@@ -303,7 +305,9 @@ async fn apply_with_space(
 ) -> io::Result<BatchResult> {
     let mut wait = SpaceRetry::new(store, "apply");
     loop {
-        let (checked, applier, responds) = (store.clone(), applier.clone(), responds.clone());
+        let checked = store.clone();
+        let applier = applier.clone();
+        let responds = responds.clone();
         let applied = store
             .executor()
             .spawn_blocking(move || match checked.index().check_space() {
@@ -376,7 +380,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         };
         let started = Instant::now();
         self.log_barrier().await?;
-        let (store, staged) = (self.store.clone(), Arc::new(staged.into_inner()));
+        let store = self.store.clone();
+        let staged = Arc::new(staged.into_inner());
         let at = meta.last_log_id;
         let install = move || store.install(&staged);
         retry_until_space(&self.store, "install snapshot", install).await?;

@@ -38,10 +38,30 @@ pub enum WriteOutcome {
 /// The recent writes of one member.
 pub struct RecentWrites {
     memory: Mutex<Memory>,
-    /// Term and id of the leader of the last applied entry.
-    leader: watch::Sender<(u64, u64)>,
+    /// The leader of the last applied entry.
+    leader: watch::Sender<Leader>,
     applied_index: AtomicU64,
     feature_level: AtomicU32,
+}
+
+/// Identifies a leader. A later leader compares as greater.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Leader {
+    term: u64,
+    node_id: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct WriteKey {
+    client: u64,
+    sequence: u64,
+}
+
+/// The fields of [`WriteOutcome::Applied`].
+#[derive(Clone)]
+struct AppliedWrite {
+    user_id: u64,
+    result: Option<DetachedResult>,
 }
 
 #[derive(Default)]
@@ -54,8 +74,7 @@ struct Memory {
 
 #[derive(Default)]
 struct Generation {
-    /// User and result, by client and sequence.
-    results: BTreeMap<(u64, u64), (u64, Option<DetachedResult>)>,
+    results: BTreeMap<WriteKey, AppliedWrite>,
     bytes: usize,
     last_index: u64,
 }
@@ -81,9 +100,11 @@ impl RecentWrites {
 
     /// Records that the store has reached `state`. The caller has already inserted the results.
     pub fn advance(&self, state: &AppliedState) {
-        let (leader, index) = state
-            .applied
-            .map_or(((0, 0), 0), |id| ((id.term, id.node), id.index));
+        let leader = state.applied.map_or_else(Leader::default, |id| Leader {
+            term: id.term,
+            node_id: id.node,
+        });
+        let index = state.applied.map_or(0, |id| id.index);
         self.applied_index.store(index, Ordering::Relaxed);
         self.feature_level.store(state.feature_level, Ordering::Relaxed);
         self.leader
@@ -114,9 +135,15 @@ impl RecentWrites {
                 .max(*forgotten);
         }
         let newest = generations.back_mut().expect("one was added");
-        newest
-            .results
-            .insert((tag.client, tag.sequence), (user_id, detached));
+        let key = WriteKey {
+            client: tag.client,
+            sequence: tag.sequence,
+        };
+        let write = AppliedWrite {
+            user_id,
+            result: detached,
+        };
+        newest.results.insert(key, write);
         newest.bytes += bytes;
         newest.last_index = result.log_index;
     }
@@ -134,21 +161,30 @@ impl RecentWrites {
     /// Waits until an entry of a later leader than that of `id` is applied. The log then has all entries of
     /// the earlier leader that will ever be committed.
     pub async fn wait_later_leader(&self, id: &WriteId) {
-        let is_later = |leader: &(u64, u64)| *leader > (id.term, id.leader_id);
+        let proposer = Leader {
+            term: id.term,
+            node_id: id.leader_id,
+        };
+        let is_later = |leader: &Leader| *leader > proposer;
         let _ = self.leader.subscribe().wait_for(is_later).await;
     }
 
     /// Looks for a write that was sent after the entry `after` was committed. `NoEffect` is final only if the
     /// write can no longer commit.
     pub fn find(&self, id: &WriteId, after: u64) -> WriteOutcome {
-        let (memory, key) = (self.memory.lock(), (id.client, id.sequence));
+        let memory = self.memory.lock();
+        let key = WriteKey {
+            client: id.client,
+            sequence: id.sequence,
+        };
         let found = memory.generations.iter().rev().find_map(|generation| {
             planted!("answer-of-other-write" =>
-                return generation.results.range((key.0, 0)..=key).next_back().map(|(_, found)| found));
+                return generation.results.range(WriteKey { sequence: 0, ..key }..=key)
+                    .next_back().map(|(_, found)| found));
             generation.results.get(&key)
         });
         match found.cloned() {
-            Some((user_id, result)) => WriteOutcome::Applied { user_id, result },
+            Some(AppliedWrite { user_id, result }) => WriteOutcome::Applied { user_id, result },
             None if memory.forgotten <= after => WriteOutcome::NoEffect,
             None => WriteOutcome::Unknown("this member does not remember the writes of that time"),
         }

@@ -32,7 +32,7 @@ pub enum WriteError {
     /// The write was proposed. It may have been applied, or may still be.
     #[error("the outcome of the write is unknown: {reason}")]
     Unknown {
-        /// Cause.
+        /// Text of the underlying error, for messages.
         reason: String,
     },
 }
@@ -55,7 +55,7 @@ pub enum ReadError {
     /// Raft stopped on this member.
     #[error("Raft stopped: {reason}")]
     Stopped {
-        /// Cause.
+        /// Text of the underlying error, for messages.
         reason: String,
     },
 }
@@ -80,7 +80,7 @@ pub enum AdminError {
     /// The operation was started, and may have taken effect.
     #[error("the outcome is unknown: {reason}")]
     Unknown {
-        /// Cause.
+        /// Text of the underlying error, for messages.
         reason: String,
     },
 }

@@ -40,7 +40,8 @@ impl MemberAddrs {
     /// Sets the peer address. A new address ends a planned move.
     pub fn move_to(&mut self, peer_addr: String) {
         if self.peer_addr != peer_addr {
-            (self.peer_addr, self.planned_peer_addr) = (peer_addr, None);
+            self.peer_addr = peer_addr;
+            self.planned_peer_addr = None;
         }
     }
 }
@@ -88,15 +89,11 @@ impl RaftTypeConfig for TypeConfig {
 pub type LeaderId = openraft::impls::leader_id_adv::LeaderId<u64, NodeId>;
 /// Raft log id: leader (term, node) and index.
 pub type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
-/// Raft vote.
 pub type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
-/// Raft log entry.
 pub type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
-/// Raft membership.
 pub type Membership = openraft::Membership<NodeId, MemberAddrs>;
 /// Membership and the log id of the entry that set it.
 pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
-/// Snapshot metadata.
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 
 /// Whether member `id` is a voter.

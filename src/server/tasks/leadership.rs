@@ -1,10 +1,10 @@
-//! Transfers leadership away from a member with a [`Handicap`], if the cluster gains by it.
+//! Transfers leadership away from a member with an [`UnfitReason`], if the cluster gains by it.
 //! `raft/leadership/successor.rs` has the decision.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use nezha_raft::{AdminError, Handicap};
+use nezha_raft::{AdminError, UnfitReason};
 use tokio::time::{Instant, sleep};
 
 use crate::node_state::NodeState;
@@ -44,23 +44,23 @@ impl Leadership {
             let leader = responder.leader_info().leader.clone();
             raft.set_lacks_space(is_disk_low);
             full_since = is_disk_low.then(|| full_since.unwrap_or_else(Instant::now));
-            let must_transfer = |handicap: &Handicap| match handicap {
-                Handicap::None | Handicap::Stopping => false,
-                Handicap::NoSpace => full_since.is_some_and(|since| since.elapsed() >= DISK_FULL_DELAY),
-                Handicap::HangingDisk => !planted!("hung-leader-stays"),
+            let must_transfer = |unfit_reason: &UnfitReason| match unfit_reason {
+                UnfitReason::None | UnfitReason::Stopping => false,
+                UnfitReason::NoSpace => full_since.is_some_and(|since| since.elapsed() >= DISK_FULL_DELAY),
+                UnfitReason::HangingDisk => !planted!("hung-leader-stays"),
                 _ => true,
             };
             if leader.is_some_and(|leader| leader.id == *node_id)
-                && let Some(handicap) = Some(raft.handicap()).filter(must_transfer)
+                && let Some(unfit_reason) = Some(raft.unfit_reason()).filter(must_transfer)
             {
-                self.transfer(handicap).await;
+                self.transfer(unfit_reason).await;
             }
             sleep(INTERVAL).await;
         }
     }
 
-    async fn transfer(&self, handicap: Handicap) {
-        let reason = format!("this member {handicap}");
+    async fn transfer(&self, unfit_reason: UnfitReason) {
+        let reason = format!("this member {unfit_reason}");
         match self.node.raft.transfer_to_better().await {
             Ok(to) => tracing::warn!(to, reason, "transferred leadership"),
             Err(error @ AdminError::Unknown { .. }) => {

@@ -5,7 +5,7 @@
 
 use super::*;
 
-const AFTER_A_HANDICAP: &[(&str, Option<NodeId>)] = &[
+const WITH_AN_UNFIT_LEADER: &[(&str, Option<NodeId>)] = &[
     ("20, 1, 1", None),
     // A slow disk needs a faster majority without the leader.
     ("slow 400, 2, 1", Some(2)),
@@ -52,7 +52,7 @@ const AFTER_A_HANDICAP: &[(&str, Option<NodeId>)] = &[
     ("tie-breaker backoff, 1, 1", None),
     ("hangs 1100 backoff, 1 backoff, 1", Some(1)),
     ("minority backoff, 1, 1", Some(1)),
-    // With the other handicaps, the leader remains a part of the majority.
+    // With the other reasons, the leader remains a part of the majority.
     ("tie-breaker 1, dead, slow 400", Some(2)),
     ("tie-breaker 1, lags 1, full 1", None),
     ("full, full, tie-breaker", Some(2)),
@@ -110,7 +110,7 @@ fn voter(id: NodeId, words: &str) -> Voter {
     Voter {
         lag,
         round_trip,
-        ..Voter::new(id, &state, Handicap::SlowDisk, Timing::default())
+        ..Voter::new(id, &state, UnfitReason::SlowDisk, Timing::default())
     }
 }
 
@@ -123,8 +123,8 @@ fn check(trigger: Trigger, cases: &[(&str, Option<NodeId>)]) {
 }
 
 #[test]
-fn a_handicap_causes_a_transfer_only_if_the_cluster_gains() {
-    check(Trigger::Handicap, AFTER_A_HANDICAP);
+fn an_unfit_leader_transfers_only_if_the_cluster_gains() {
+    check(Trigger::Unfit, WITH_AN_UNFIT_LEADER);
 }
 
 #[test]

@@ -45,9 +45,9 @@ impl Cause {
 /// The error of a probe.
 #[derive(Debug, Clone)]
 pub struct Failure {
-    /// Its kind.
+    /// The class of the error.
     pub cause: Cause,
-    /// Its description.
+    /// The text of the error, for people to read.
     pub text: String,
 }
 

@@ -77,7 +77,8 @@ impl LinkMonitor {
     }
 
     async fn probe_open_connection(self, id: NodeId, addr: String) {
-        let (timing, due) = (self.timing, self.links.probe_due(id));
+        let timing = self.timing;
+        let due = self.links.probe_due(id);
         loop {
             let call = self.connections.identify(id, &addr, ConnectionClass::Control);
             let responds = self.probe(Probe::Open, id, &addr, call).await;
@@ -126,7 +127,8 @@ impl LinkMonitor {
             Probe::Open => self.timing.redial(),
             Probe::New => self.links.response_wait(id),
         });
-        let (sent, mut call) = (Instant::now(), pin!(call));
+        let sent = Instant::now();
+        let mut call = pin!(call);
         while sent.elapsed() < self.timing.attempt_timeout() {
             match timeout(silence, &mut call).await {
                 Ok(Ok(member)) => {

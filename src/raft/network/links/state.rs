@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::failure::{Cause, Failure};
-use crate::leadership::rank::Handicap;
+use crate::leadership::rank::UnfitReason;
 use crate::timing::Timing;
 use crate::types::{NodeId, StoredMembership, is_quorum};
 
@@ -48,10 +48,16 @@ struct Link {
     has_worked: bool,
     /// Durations of the last two probes. One of them may include an outage.
     round_trips: [Duration; 2],
-    /// First and last of the consecutive responses in which the other member has stated that it cannot call
-    /// this one, and can work without it.
-    complaint: Option<(Instant, Instant)>,
+    complaint: Option<Complaint>,
     probe_due: Arc<Notify>,
+}
+
+/// Consecutive responses in which the other member has stated that it cannot call this one, and can work
+/// without it.
+#[derive(Debug, Clone, Copy)]
+struct Complaint {
+    first: Instant,
+    last: Instant,
 }
 
 impl Link {
@@ -126,7 +132,8 @@ impl Links {
                 link.addr.clone_from(addr);
             }
         }
-        (state.membership, state.is_leader) = (membership, is_leader);
+        state.membership = membership;
+        state.is_leader = is_leader;
     }
 
     pub(super) fn record_response(&self, probe: Probe, member: &IdentifyResponse, round_trip: Duration) {
@@ -157,10 +164,11 @@ impl Links {
         if probe == Probe::Open {
             link.round_trips = [link.round_trips[1], round_trip];
             let reaches = |id| !member.unreachable_ids.contains(&id);
-            let can_work = is_quorum(membership, reaches) && Handicap::of(member) < Handicap::HangingDisk;
+            let can_work =
+                is_quorum(membership, reaches) && UnfitReason::of(member) < UnfitReason::HangingDisk;
             let now = Instant::now();
-            let first = link.complaint.map_or(now, |(first, _)| first);
-            link.complaint = (can_work && !reaches(self.node_id)).then_some((first, now));
+            let first = link.complaint.map_or(now, |complaint| complaint.first);
+            link.complaint = (can_work && !reaches(self.node_id)).then_some(Complaint { first, last: now });
         }
     }
 
@@ -201,7 +209,7 @@ impl Links {
     pub(crate) fn is_uncallable(&self) -> bool {
         let state = self.state.lock();
         // After an outage in both directions, the other members may reconnect later than this one.
-        let has_lasted = |(first, last): (Instant, Instant)| last - first >= self.timing.outage();
+        let has_lasted = |complaint: Complaint| complaint.last - complaint.first >= self.timing.outage();
         let complains = |id| {
             state
                 .links

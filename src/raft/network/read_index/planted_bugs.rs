@@ -23,7 +23,8 @@ pub(super) async fn unconfirmed(raft: &Raft) -> Result<Option<u64>, ReadError> {
     };
     let me = *raft.node_id();
     let believed = raft.with_raft_state(move |state| {
-        let (vote, committed) = (state.vote_ref(), *state.local_committed()?);
+        let vote = state.vote_ref();
+        let committed = *state.local_committed()?;
         let leads = vote.committed && vote.leader_id.node_id == me;
         (leads && committed.leader_id == vote.leader_id).then_some(committed)
     });
@@ -49,7 +50,9 @@ pub(super) fn reuse_last_round(rounds: Rounds) -> Rounds {
     tokio::spawn(async move {
         let mut reads = Vec::new();
         while waiting.recv_many(&mut reads, QUEUE).await > 0 {
-            let (reads, seen, rounds) = (std::mem::take(&mut reads), seen.clone(), rounds.clone());
+            let reads = std::mem::take(&mut reads);
+            let seen = seen.clone();
+            let rounds = rounds.clone();
             tokio::spawn(async move {
                 let result = reuse_or_join(&seen, &rounds).await;
                 for waiter in reads {

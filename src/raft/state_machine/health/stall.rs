@@ -108,7 +108,8 @@ pub(super) struct StallDetector {
 impl StallDetector {
     /// Takes the sample of the next [`Timing::health_interval`].
     pub(super) fn check(&mut self, sample: &Sample, timing: Timing) -> Option<ApplyStall> {
-        let (cause, progress) = (sample.cause(), sample.progress());
+        let cause = sample.cause();
+        let progress = sample.progress();
         if cause.is_none() || progress != self.progress {
             *self = Self {
                 progress,

@@ -1,0 +1,210 @@
+//! Starts a member: first the log and the state machine, then Raft, the background tasks and the peer
+//! service.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use futures::future::BoxFuture;
+use nezha_store::{FatalCause, Store};
+use nezha_transport::Dialer;
+use nezha_vlog::Writer;
+use openraft::ConfigError;
+use openraft::errors::RaftError;
+use parking_lot::Mutex;
+
+use super::pending_commit::OldestUncommitted;
+use super::{RaftHandle, health};
+use crate::Applier;
+use crate::clock::LogClock;
+use crate::leadership::contact::LeaderContact;
+use crate::leadership::election_timer::ElectionTimer;
+use crate::log::purge_limit::PurgeLimit;
+use crate::log::reader::FirstCorruption;
+use crate::log::storage::LogStore;
+use crate::log::sync_monitor::SyncMonitor;
+use crate::log::writer::LogWriter;
+use crate::network::dead_leader::LeaderProbe;
+use crate::network::local_state::LocalState;
+use crate::network::read_index::ReadIndex;
+use crate::network::{NetworkFactory, PeerServer, Running};
+use crate::settings::RaftSettings;
+use crate::snapshot::{SnapshotReceiver, TransferLimits, TransferTimeouts};
+use crate::state_machine::health::HealthMonitor;
+use crate::state_machine::{Raft, StateMachine};
+use crate::types::TypeConfig;
+use crate::types::errors::StartError;
+
+impl RaftHandle {
+    /// Starts the log writer and Raft on an open store.
+    ///
+    /// Errors: the settings are invalid, Raft rejects the state on disk, or the log is corrupt.
+    pub fn start<'a>(
+        settings: &'a RaftSettings,
+        store: Arc<Store>,
+        applier: Arc<dyn Applier>,
+        writer: Writer,
+        peers: &'a PeerServer,
+        dialer: Dialer,
+    ) -> BoxFuture<'a, Result<Self, StartError>> {
+        // Boxed, so that openraft is compiled in this crate, and not in the one that awaits the future.
+        Box::pin(async move {
+            let identity = peers.identity().clone();
+            let node_id = identity.node_id;
+            let config = Arc::new(settings.to_openraft(identity.cluster_id)?);
+
+            let syncs = Arc::new(SyncMonitor::new(settings.timing));
+            let writer = LogWriter::spawn(store.log(), writer, store.executor(), syncs.clone())?;
+            let log = new_log_store(&store, &writer, syncs.clone());
+            let durable_purge = log.durable_purge();
+            let corruption = log.corruption();
+            let durable_term = log.durable_term();
+            let catch_up_limiter = log.catch_up_limiter();
+            let state_machine =
+                StateMachine::new(node_id, store.clone(), applier, settings.flush.clone(), &log);
+            let stages = log.stages();
+            let recent_writes = state_machine.recent_writes();
+            let is_started = state_machine.is_started();
+
+            let timeouts = TransferTimeouts::new(settings.timing);
+            let transfer_limits = TransferLimits::new(
+                settings.snapshot_bytes_per_second,
+                timeouts,
+                catch_up_limiter.clone(),
+            );
+            let purge_limit = PurgeLimit::new(store.log().purged().map_or(0, |id| id.index));
+            let contact = LeaderContact::new(settings.timing);
+            let network = NetworkFactory::new(
+                identity,
+                settings,
+                transfer_limits.clone(),
+                dialer,
+                purge_limit.clone(),
+                contact.clone(),
+            );
+
+            let started = Raft::new(node_id, config, network.clone(), log, state_machine).await;
+            let raft = started.map_err(|error| to_start_error(error, &corruption, &store))?;
+            is_started.store(true, Ordering::Release);
+            contact.attach(raft.metrics());
+
+            spawn_election_timer(settings, &raft, &network, &contact);
+            tokio::spawn(network.link_monitor(raft.clone()).run());
+            let reads = ReadIndex::spawn(raft.clone(), store.clone(), network.clone(), contact.clone());
+            let local = new_local_state(settings, &store, &network, syncs);
+            let checks = health::check_regularly(Arc::downgrade(&local), contact.clone(), settings.timing);
+            tokio::spawn(checks);
+            let probe = spawn_leader_probe(&raft, &network, &local);
+            let snapshot_receiver = SnapshotReceiver::new(store.clone(), Arc::new(raft.clone()), timeouts);
+
+            let handle = Self {
+                raft,
+                store,
+                network,
+                contact,
+                reads,
+                local,
+                recent_writes,
+                fences: Arc::default(),
+                clock: Arc::new(LogClock::new(settings.history_bytes_max)),
+                durable_purge,
+                purge_limit,
+                corruption,
+                durable_term,
+                group_times: writer.times(),
+                stages,
+                oldest_uncommitted: OldestUncommitted::default(),
+                catch_up_limiter,
+                transfer_limits,
+                incoming_snapshot: snapshot_receiver.incoming(),
+                writer: Arc::new(Mutex::new(Some(writer))),
+            };
+            handle.serve_peers(peers, snapshot_receiver, probe)?;
+            Ok(handle)
+        })
+    }
+
+    /// Attaches Raft to the peer service, which then handles the Raft messages of the other members.
+    fn serve_peers(
+        &self,
+        peers: &PeerServer,
+        snapshot_receiver: SnapshotReceiver,
+        probe: LeaderProbe,
+    ) -> Result<(), StartError> {
+        let running = Running {
+            raft: self.raft.clone(),
+            store: self.store.clone(),
+            snapshot_receiver,
+            purge_limit: self.purge_limit.clone(),
+            contact: self.contact.clone(),
+            reads: self.reads.clone(),
+            probe,
+            fences: self.fences.clone(),
+        };
+        peers.attach(running).map_err(StartError::Twice)
+    }
+}
+
+fn new_log_store(store: &Arc<Store>, writer: &LogWriter, syncs: Arc<SyncMonitor>) -> LogStore {
+    LogStore::new(
+        store.log().clone(),
+        writer.durable(),
+        syncs,
+        store.options().inline_value_max,
+        Some(store.clone()),
+    )
+}
+
+/// Reports corruption as such, although openraft returns it like any other storage error.
+fn to_start_error(
+    error: RaftError<TypeConfig, ConfigError>,
+    corruption: &FirstCorruption,
+    store: &Store,
+) -> StartError {
+    match corruption.get() {
+        Some(found) => StartError::Corruption(found.to_owned()),
+        None if store.fatal_cause.get() == Some(&FatalCause::Corruption) => {
+            StartError::Corruption(error.to_string())
+        }
+        None => StartError::Raft(error),
+    }
+}
+
+fn spawn_election_timer(
+    settings: &RaftSettings,
+    raft: &Raft,
+    network: &NetworkFactory,
+    contact: &LeaderContact,
+) {
+    let election_timer = ElectionTimer::new(settings.timing, settings.is_tie_breaker);
+    let links = network.links.clone();
+    let may_campaign = move || !links.is_uncallable();
+    tokio::spawn(election_timer.run(raft.clone(), contact.clone(), may_campaign));
+}
+
+fn new_local_state(
+    settings: &RaftSettings,
+    store: &Arc<Store>,
+    network: &NetworkFactory,
+    syncs: Arc<SyncMonitor>,
+) -> Arc<LocalState> {
+    Arc::new(LocalState {
+        identity: network.identity().clone(),
+        store: store.clone(),
+        syncs,
+        last_transfer: Default::default(),
+        links: network.links.clone(),
+        is_tie_breaker: settings.is_tie_breaker,
+        lacks_space: AtomicBool::new(false),
+        health_monitor: HealthMonitor::default(),
+    })
+}
+
+fn spawn_leader_probe(raft: &Raft, network: &NetworkFactory, local: &Arc<LocalState>) -> LeaderProbe {
+    let probe = LeaderProbe {
+        raft: raft.clone(),
+        network: network.clone(),
+        local: local.clone(),
+    };
+    tokio::spawn(probe.clone().run());
+    probe
+}
