@@ -4,7 +4,7 @@ use std::any::Any;
 use std::fmt::Debug;
 
 use nezha_api::codec::{AnyMessage, Decode};
-use nezha_store::system::auth::Need;
+use nezha_store::system::auth::RequiredPermission;
 use prost::Message;
 
 use super::methods::{Access, Method, MethodRules};
@@ -13,7 +13,7 @@ use super::methods::{Access, Method, MethodRules};
 pub trait AnyMethod: Sync {
     fn row(&self) -> &MethodRules;
     fn decoder(&self) -> Decode;
-    fn needs(&self, request: &dyn Any) -> Vec<Need>;
+    fn required_permissions(&self, request: &dyn Any) -> Vec<RequiredPermission>;
     fn access(&self, request: &dyn Any) -> Access;
     fn shares_stream(&self, request: &dyn Any) -> bool;
     fn debug<'a>(&self, request: &'a dyn Any) -> &'a dyn Debug;
@@ -67,8 +67,8 @@ impl<Q: RequestMessage> AnyMethod for Method<Q> {
         AnyMessage::decode::<Q>
     }
 
-    fn needs(&self, request: &dyn Any) -> Vec<Need> {
-        (self.needs)(typed(request))
+    fn required_permissions(&self, request: &dyn Any) -> Vec<RequiredPermission> {
+        (self.required_permissions)(typed(request))
     }
 
     fn access(&self, request: &dyn Any) -> Access {

@@ -42,7 +42,7 @@ pub const TIMEOUT: &str = "grpc-timeout";
 /// Timeout of a call without this header. It starts when the message has arrived, because a slow sender may
 /// need longer. Large messages have more time, see [`transfer_time`].
 const DEADLINE_DEFAULT: Duration = Duration::from_secs(60);
-/// Maximum timeout.
+/// Upper limit for the timeout that a caller sets.
 const DEADLINE_MAX: Duration = Duration::from_secs(3600);
 /// Deadline of an admission without the header: none.
 const UNLIMITED: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
@@ -50,13 +50,13 @@ const UNLIMITED: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 /// Where a call comes from. The port states it, and no header can change it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// The client port.
+    /// The client port, through gRPC or HTTP.
     Client,
     /// The peer port, from a member of this cluster. Such a call is not forwarded again.
     Member,
     /// The peer port, from a node that is not a member yet.
     NonMember,
-    /// This member itself.
+    /// A task of this member, without a connection.
     Internal,
 }
 
@@ -65,18 +65,18 @@ pub enum Origin {
 pub struct Arrival {
     /// When its headers arrived. Deadlines count from then, because the message may wait for admission.
     pub at: Instant,
-    /// Where it comes from.
+    /// The port sets it; a client cannot choose it.
     pub origin: Origin,
     /// Whether its path belongs to the etcd API.
     pub is_etcd: bool,
-    /// The account of its client.
+    /// Counts the memory of the connection on which the call has arrived.
     pub account: Account,
 }
 
-/// Metadata of one call.
+/// The caller, the deadline and the memory permits of one call.
 #[derive(Debug, Clone)]
 pub struct CallContext {
-    /// Where the call comes from.
+    /// From [`Arrival::origin`], or [`Origin::Internal`] if this member has made the call.
     pub origin: Origin,
     /// The identity of the call. For a client, the gate sets it from the token or the certificate.
     pub caller: Caller,
@@ -88,7 +88,7 @@ pub struct CallContext {
     pub requires_leader: bool,
     /// Id of the member that must serve the call; 0: any.
     pub addressee: u64,
-    /// Arrival of the request.
+    /// When the headers of the request arrived, before it waited for admission.
     pub arrived: Instant,
     /// Slightly before the deadline of the caller, so that it receives a specific error instead of its own
     /// timeout.
@@ -393,7 +393,8 @@ mod tests {
 
     /// Returns `request` as the router passes it on.
     fn arrive(mut request: Request<()>, at: Instant, origin: Origin) -> Request<AnyMessage> {
-        let (is_etcd, account) = (false, Account::internal());
+        let is_etcd = false;
+        let account = Account::internal();
         request.extensions_mut().insert(Arrival {
             at,
             origin,

@@ -63,7 +63,8 @@ impl Forwarder {
         call: &CallContext,
         decode: Decode,
     ) -> Reply<AnyMessage> {
-        let (access, bytes) = (method.access(message.as_any()), message.encoded_len());
+        let access = method.access(message.as_any());
+        let bytes = message.encoded_len();
         let limits = &call.account.limits;
         let slots = async {
             // Small calls, such as the renewals of leases, do not wait for the bytes of large ones.
@@ -91,7 +92,8 @@ impl Forwarder {
             access,
             call,
         };
-        let (mut request, slot) = (call.forwarded(message), PermitSlot::default());
+        let mut request = call.forwarded(message);
+        let slot = PermitSlot::default();
         if bytes as u64 > UNCOUNTED_BYTES_MAX {
             request.metadata_mut().insert(REQUEST_BYTES, bytes.into());
         }
@@ -188,7 +190,8 @@ struct Attempt<'a> {
 impl Attempt<'_> {
     /// Converts an error of the leader or of the connection to the error for the client.
     fn client_error(&self, status: Status) -> CallError {
-        let (Forwarder { responder, raft, .. }, error) = (self.forwarder, ApiError::from_status(&status));
+        let Forwarder { responder, raft, .. } = self.forwarder;
+        let error = ApiError::from_status(&status);
         // Only errors of a Nezha server have a reason; all others come from the connection.
         match error.reason {
             // The client must not conclude that this member is stopping.
@@ -323,7 +326,8 @@ fn connection_error(
     if access != Access::LeaderWrite {
         return errors::not_leader(node, term, Some(leader.clone()));
     }
-    let (endpoint, error) = (&leader.endpoint, status.message());
+    let endpoint = &leader.endpoint;
+    let error = status.message();
     let cause = format!("the connection to the leader at {endpoint} broke: {error}");
     errors::outcome_unknown(node, &cause)
 }

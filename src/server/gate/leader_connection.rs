@@ -36,14 +36,22 @@ pub struct LeaderConnection {
     dialer: Dialer,
     timing: Timing,
     identity: Arc<PeerIdentity>,
-    current: Mutex<Option<(String, Channels)>>,
+    current: Mutex<Option<Channels>>,
 }
 
 struct Channels {
+    /// Peer address of the leader.
+    endpoint: String,
     small: MemberChannel,
     large: MemberChannel,
-    /// Uses `small`. With the id of the leader for which it was opened.
-    writes: Option<(u64, Arc<WriteStream>)>,
+    /// Uses `small`.
+    writes: Option<OpenStream>,
+}
+
+/// A stream of writes, and the leader for which it was opened.
+struct OpenStream {
+    leader_id: u64,
+    stream: Arc<WriteStream>,
 }
 
 impl Channels {
@@ -75,23 +83,30 @@ impl LeaderConnection {
     /// Returns the stream of small writes to the leader `id`, and opens it if necessary.
     pub(super) fn write_stream(&self, id: u64, endpoint: &str) -> Result<Arc<WriteStream>, CallError> {
         let Channels { small, writes, .. } = &mut *self.channels(id, endpoint)?;
-        writes.take_if(|(leader, stream)| *leader != id || stream.has_ended());
-        let open = || WriteStream::to_member(self.identity.clone(), id, small.clone(), write_stream::PATH);
-        Ok(writes.get_or_insert_with(|| (id, Arc::new(open()))).1.clone())
+        writes.take_if(|open| open.leader_id != id || open.stream.has_ended());
+        let open = writes.get_or_insert_with(|| {
+            let stream = WriteStream::to_member(self.identity.clone(), id, small.clone(), write_stream::PATH);
+            OpenStream {
+                leader_id: id,
+                stream: Arc::new(stream),
+            }
+        });
+        Ok(open.stream.clone())
     }
 
     fn channels(&self, id: u64, endpoint: &str) -> Result<MappedMutexGuard<'_, Channels>, CallError> {
         let mut current = self.current.lock();
         let valid = match current.take() {
-            Some((at, channels)) if at == endpoint && !channels.is_misdirected(id) => (at, channels),
-            _ => (endpoint.to_owned(), self.connect(endpoint)?),
+            Some(channels) if channels.endpoint == endpoint && !channels.is_misdirected(id) => channels,
+            _ => self.connect(endpoint)?,
         };
-        Ok(MutexGuard::map(current, |current| &mut current.insert(valid).1))
+        Ok(MutexGuard::map(current, |current| current.insert(valid)))
     }
 
     fn connect(&self, endpoint: &str) -> Result<Channels, CallError> {
         let to = peer_endpoint(endpoint, self.timing)?;
         Ok(Channels {
+            endpoint: endpoint.to_owned(),
             small: MemberChannel::new(self.dialer.lazy(to.clone()), self.identity.cluster_id),
             large: MemberChannel::new(self.dialer.lazy(to), self.identity.cluster_id),
             writes: None,

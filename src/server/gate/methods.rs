@@ -3,10 +3,10 @@
 use nezha_api::etcd::alarm_request::AlarmAction;
 use nezha_api::etcd::request_op::Request as TxnOperation;
 use nezha_api::{etcd, peer, v1};
-use nezha_store::system::auth::Need;
+use nezha_store::system::auth::RequiredPermission;
 
 use super::call_context::{Origin, is_etcd};
-use super::needs::*;
+use super::required_permissions::*;
 use Access::{Always, LeaderRead, LeaderWrite, Local, Watch};
 use Ports::{Both, Client, Peer, Relayed};
 use Size::{Pipeline, Small, SmallStream, Txn, Value, WatchStream};
@@ -28,7 +28,7 @@ macro_rules! first {
 /// Defines a [`Method`] for each row, and [`ROWS`].
 macro_rules! methods {
     ($($name:ident($request:ty): [$($path:literal),+] $(json [$($json:literal),+])?,
-        $ports:ident, $size:ident, $needs:expr, $access:expr $(, shared if $shared:expr)?
+        $ports:ident, $size:ident, $permissions:expr, $access:expr $(, shared if $shared:expr)?
         $(=> $response:ident)?;)*) => {
         $(pub static $name: Method<$request> = Method {
             row: MethodRules {
@@ -38,12 +38,12 @@ macro_rules! methods {
                 size: $size,
                 response: first!($(Some(ResponseKind::$response),)? None),
             },
-            needs: $needs,
+            required_permissions: $permissions,
             access: $access,
             shares_stream: first!($($shared,)? |_| false),
         };)*
 
-        /// The rows of all methods.
+        /// The rules of all methods, in the order of the table.
         pub static ROWS: &[&MethodRules] = &[$(&$name.row),*];
     };
 }
@@ -53,7 +53,7 @@ methods! {
     //     ports, size limit, permissions, where it runs, whether it is forwarded on the shared stream
     //     => its response, if it may have a write id;
     PUT(v1::PutRequest): ["/nezha.v1.KvService/Put"],
-        Both, Value, |put| Need::put(&put.key, put.lease, put.precondition.is_some()),
+        Both, Value, |put| RequiredPermission::put(&put.key, put.lease, put.precondition.is_some()),
         |_| LeaderWrite, shared if |_| true => Put;
     DELETE(v1::DeleteRequest): ["/nezha.v1.KvService/Delete"],
         Both, Value, |delete| write_key(&delete.key, delete.precondition.is_some()),
@@ -74,18 +74,19 @@ methods! {
         Client, Small, any_user, |_| Local;
 
     ETCD_PUT(etcd::PutRequest): ["/etcdserverpb.KV/Put"] json ["kv/put"],
-        Both, Value, |put| Need::put(&put.key, put.lease, put.prev_kv),
+        Both, Value, |put| RequiredPermission::put(&put.key, put.lease, put.prev_kv),
         |_| LeaderWrite, shared if |put| !put.prev_kv => EtcdPut;
     RANGE(etcd::RangeRequest): ["/etcdserverpb.KV/Range", "/nezha.v1.TxnService/Range"] json ["kv/range"],
-        Client, Small, |range| vec![Need::read(&range.key, &range.range_end)], |_| Local;
+        Client, Small, |range| vec![RequiredPermission::read(&range.key, &range.range_end)], |_| Local;
     // As in etcd, the JSON gateway does not have it.
     RANGE_STREAM(etcd::RangeRequest): ["/etcdserverpb.KV/RangeStream"],
-        Client, Small, |range| vec![Need::read(&range.key, &range.range_end)], |_| Local;
+        Client, Small, |range| vec![RequiredPermission::read(&range.key, &range.range_end)], |_| Local;
     DELETE_RANGE(etcd::DeleteRangeRequest):
         ["/etcdserverpb.KV/DeleteRange", "/nezha.v1.TxnService/DeleteRange"] json ["kv/deleterange"],
-        Both, Small, Need::delete, |_| LeaderWrite, shared if |delete| !delete.prev_kv => DeleteRange;
+        Both, Small, RequiredPermission::delete,
+        |_| LeaderWrite, shared if |delete| !delete.prev_kv => DeleteRange;
     TXN(etcd::TxnRequest): ["/etcdserverpb.KV/Txn", "/nezha.v1.TxnService/Txn"] json ["kv/txn"],
-        Both, Txn, Need::txn, txn_access, shared if txn_shares_stream => Txn;
+        Both, Txn, RequiredPermission::txn, txn_access, shared if txn_shares_stream => Txn;
     WATCH(etcd::WatchRequest): ["/etcdserverpb.Watch/Watch", "/nezha.v1.WatchService/Watch"] json ["watch"],
         Client, WatchStream, watch, |_| Watch;
 
@@ -224,7 +225,7 @@ methods! {
 
     AUTHENTICATE(etcd::AuthenticateRequest):
         ["/etcdserverpb.Auth/Authenticate", "/nezha.v1.AuthService/Authenticate"] json ["auth/authenticate"],
-        Client, Small, |login| vec![Need::Login(login.name.clone())], |_| Always;
+        Client, Small, |login| vec![RequiredPermission::Login(login.name.clone())], |_| Always;
     AUTH_STATUS(etcd::AuthStatusRequest):
         ["/etcdserverpb.Auth/AuthStatus", "/nezha.v1.AuthService/AuthStatus"] json ["auth/status"],
         Client, Small, anybody, |_| Local;
@@ -239,7 +240,7 @@ methods! {
         Both, Small, root, |_| LeaderWrite => Header;
     USER_GET(etcd::AuthUserGetRequest):
         ["/etcdserverpb.Auth/UserGet", "/nezha.v1.AuthService/UserGet"] json ["auth/user/get"],
-        Client, Small, |get| vec![Need::User(get.name.clone())], |_| Local;
+        Client, Small, |get| vec![RequiredPermission::User(get.name.clone())], |_| Local;
     USER_LIST(etcd::AuthUserListRequest):
         ["/etcdserverpb.Auth/UserList", "/nezha.v1.AuthService/UserList"] json ["auth/user/list"],
         Client, Small, root, |_| Local;
@@ -262,7 +263,7 @@ methods! {
         Both, Small, root, |_| LeaderWrite => Header;
     ROLE_GET(etcd::AuthRoleGetRequest):
         ["/etcdserverpb.Auth/RoleGet", "/nezha.v1.AuthService/RoleGet"] json ["auth/role/get"],
-        Client, Small, |get| vec![Need::Role(get.role.clone())], |_| Local;
+        Client, Small, |get| vec![RequiredPermission::Role(get.role.clone())], |_| Local;
     ROLE_LIST(etcd::AuthRoleListRequest):
         ["/etcdserverpb.Auth/RoleList", "/nezha.v1.AuthService/RoleList"] json ["auth/role/list"],
         Client, Small, root, |_| Local;
@@ -278,7 +279,7 @@ methods! {
         json ["auth/role/revoke"],
         Both, Small, root, |_| LeaderWrite => Header;
     CAN(v1::CanRequest): ["/nezha.v1.AuthService/Can"],
-        Client, Small, |can| vec![Need::User(can.user.clone())], |_| Local;
+        Client, Small, |can| vec![RequiredPermission::User(can.user.clone())], |_| Local;
     ROTATE_KEY(v1::RotateKeyRequest): ["/nezha.v1.AuthService/RotateKey"],
         Both, Small, root, |_| LeaderWrite => Header;
 
@@ -336,7 +337,7 @@ pub struct Method<Q> {
     /// The columns that do not depend on the request.
     pub row: MethodRules,
     /// Returns the permissions that a request needs.
-    pub needs: fn(&Q) -> Vec<Need>,
+    pub required_permissions: fn(&Q) -> Vec<RequiredPermission>,
     /// Returns where a request runs.
     pub access: fn(&Q) -> Access,
     /// Returns whether a small request may be forwarded on the shared stream (`write_stream.rs`). Its
@@ -344,15 +345,15 @@ pub struct Method<Q> {
     pub shares_stream: fn(&Q) -> bool,
 }
 
-/// The rules for one method.
+/// The columns of a method's row that do not depend on the type of its request.
 pub struct MethodRules {
     /// Its gRPC paths, at most one for each API.
     pub paths: &'static [&'static str],
     /// Its paths in the JSON gateway, without the prefix `/v3/`.
     pub json_paths: &'static [&'static str],
-    /// The ports that serve it.
+    /// Whether clients, other nodes or both may call it.
     pub ports: Ports,
-    /// The limit of its requests.
+    /// Selects the limit on the bytes of a request.
     pub size: Size,
     /// Set if the method makes at most one change, in one log entry, so that its calls may have a write id.
     pub response: Option<ResponseKind>,
@@ -387,11 +388,11 @@ impl MethodRules {
 /// The ports that serve a method. The leader receives forwarded calls on its peer port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ports {
-    /// Only the client port.
+    /// Only the client port, which serves no calls between members.
     Client,
-    /// Only the peer port.
+    /// Only the peer port, for calls between nodes.
     Peer,
-    /// Both ports.
+    /// The client port, and the peer port for forwarded calls.
     Both,
     /// Both ports, and a client may name the member that serves the call: see `relay.rs`.
     Relayed,

@@ -12,12 +12,12 @@ pub mod forward;
 pub mod key_ranges;
 pub mod leader_connection;
 pub mod methods;
-mod needs;
 pub mod outcome;
 mod peer_call;
 pub mod read_point;
 pub mod refusal;
 mod relay;
+mod required_permissions;
 pub mod write_stream;
 
 use std::sync::Arc;
@@ -37,18 +37,25 @@ use auth::{Authorization, Authorizer};
 use call_context::{CallContext, Origin};
 use forward::Forwarder;
 use methods::{Access, Method, Ports, ResponseKind};
-use outcome::{Outcomes, SentWrite};
+use outcome::{CallerWriteId, FailedAttempt, Outcomes, RetryDecision, SentWrite, decide_retry};
 
 /// Which member serves a call now.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Route {
-    /// This member.
+    /// This member, because it is the leader or the call needs none.
     Local,
     /// The leader, which is another member.
     Forward(LeaderHint),
 }
 
-/// The gate of one member.
+/// A write whose response this member can create if the leader does not send it.
+#[derive(Clone, Copy)]
+struct ResolvableWrite {
+    sent: SentWrite,
+    response_kind: ResponseKind,
+}
+
+/// Authorizes the calls of one member, and serves, forwards or retries them.
 pub struct Gate {
     responder: Arc<Responder>,
     readiness: Arc<Readiness>,
@@ -136,7 +143,7 @@ impl Gate {
 
     /// Admits a unary call, and serves it with `handler` or forwards it. Repeats it if it has found no leader
     /// and has changed nothing, for as long as [`Readiness::wait_for_leader`] allows. Repeats a write
-    /// without a response if [`Outcomes`] shows that it can no longer commit.
+    /// without a response if [`Outcomes`] shows that it can no longer commit. `decide_retry` has the rules.
     ///
     /// Errors: from `handler`, [`Gate::admit`] and [`Forwarder::forward`].
     pub async fn serve<Q, A, R, F>(
@@ -153,7 +160,8 @@ impl Gate {
         F: Future<Output = Result<R, CallError>> + Send,
     {
         let handler = |message: AnyMessage, call| erase_reply(handler(message.downcast(), call));
-        let (message, decode) = (AnyMessage::new(message), AnyMessage::decode::<A>);
+        let message = AnyMessage::new(message);
+        let decode = AnyMessage::decode::<A>;
         let Admitted(response, permit) = self.serve_any(method, message, call, &handler, decode).await?;
         Ok(Admitted(response.downcast(), permit))
     }
@@ -185,7 +193,10 @@ impl Gate {
         loop {
             call.write_id = given_id;
             let route = self.route(AnyRequest::new(method, &message), &call);
-            let write = kind.and_then(|kind| Some((self.outcomes.start(&mut call, &search.info)?, kind)));
+            let write = kind.and_then(|response_kind| {
+                let sent = self.outcomes.start(&mut call, &search.info)?;
+                Some(ResolvableWrite { sent, response_kind })
+            });
             // The handler can free a large value early if there is no copy.
             let may_repeat = call.waits_for_leader()
                 || !matches!(route, Ok(Route::Local))
@@ -221,18 +232,29 @@ impl Gate {
                 }
                 Err(error) => error,
             };
-            let is_repeated = copy.is_some()
-                && lacks_leader(&error)
-                && !given_id.is_some_and(|_| has_outdated_id(&call, &self.responder.leader_info()))
-                && self.readiness.wait_for_leader(&call, &mut search).await;
-            match copy.filter(|_| is_repeated) {
-                // Only its sender can replace an id.
-                Some(_) if given_id.is_some() => {
+            let attempt = FailedAttempt {
+                reason: error.reason,
+                proposed: error.proposed,
+                has_copy: copy.is_some(),
+                caller_id: match given_id {
+                    None => CallerWriteId::Absent,
+                    Some(_) if has_outdated_id(&call, &self.responder.leader_info()) => {
+                        CallerWriteId::Outdated
+                    }
+                    Some(_) => CallerWriteId::Current,
+                },
+            };
+            let mut decision = decide_retry(attempt);
+            if decision != RetryDecision::Fail && !self.readiness.wait_for_leader(&call, &mut search).await {
+                decision = RetryDecision::Fail;
+            }
+            match (decision, copy) {
+                (RetryDecision::Resend, Some(copy)) => message = copy,
+                (RetryDecision::RequestNewId, _) => {
                     return authorization.finish(Err(self.responder.outdated_write_id()));
                 }
-                Some(copy) => message = copy,
-                None => {
-                    if lacks_leader(&error) && call.may_forward() && is_write && given_id.is_none() {
+                (RetryDecision::Fail, _) | (RetryDecision::Resend, None) => {
+                    if attempt.lacks_leader() && call.may_forward() && is_write && given_id.is_none() {
                         PROPOSALS_FAILED.inc();
                     }
                     return authorization.finish(Err(error));
@@ -247,12 +269,12 @@ impl Gate {
     async fn wait_forwarded(
         &self,
         forwarding: impl Future<Output = Reply<AnyMessage>>,
-        write: Option<(SentWrite, ResponseKind)>,
+        write: Option<ResolvableWrite>,
         call: &CallContext,
         decode: Decode,
     ) -> Result<Option<Admitted<AnyMessage>>, CallError> {
         let resolved = async {
-            self.outcomes.wait_later_leader(&write?.0).await;
+            self.outcomes.wait_later_leader(&write?.sent).await;
             Box::pin(self.resolve(write?, call, decode)).await.ok()
         };
         tokio::select! {
@@ -265,11 +287,12 @@ impl Gate {
     /// Returns the response to a write that has taken effect; `None` if it can no longer commit.
     async fn resolve(
         &self,
-        (write, kind): (SentWrite, ResponseKind),
+        write: ResolvableWrite,
         call: &CallContext,
         decode: Decode,
     ) -> Result<Option<Admitted<AnyMessage>>, CallError> {
-        let Some(Admitted(response, permit)) = self.outcomes.response(write, kind, call).await? else {
+        let response = self.outcomes.response(write.sent, write.response_kind, call);
+        let Some(Admitted(response, permit)) = response.await? else {
             return Ok(None);
         };
         Ok(Some(Admitted(decode(&mut &response[..])?, permit)))
@@ -293,9 +316,4 @@ pub fn erase_reply<'a, R: Respond<Message: Message + 'static>>(
         let Admitted(response, permit) = response.into_admitted();
         Admitted(AnyMessage::new(response), permit)
     }))
-}
-
-fn lacks_leader(error: &CallError) -> bool {
-    let reasons = [Reason::NotLeader, Reason::NoLeader, Reason::NotReady];
-    error.proposed == Some(false) && error.reason.is_some_and(|reason| reasons.contains(&reason))
 }

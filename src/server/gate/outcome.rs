@@ -1,12 +1,13 @@
 //! Gives each write an id, and finds its outcome if the leader does not respond. (I10)
 //!
 //! `raft/handle/writes.rs` decides whether a write has taken effect, or can no longer commit.
+//! `decide_retry` decides whether the gate sends a call again.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures::future::BoxFuture;
-use nezha_api::errors::{self, CallError};
+use nezha_api::errors::{self, CallError, Reason};
 use nezha_api::v1::WriteId;
 use nezha_raft::{RaftHandle, WriteOutcome};
 use nezha_store::txn::DetachedResult;
@@ -131,5 +132,102 @@ impl Outcomes {
         response
             .map(Some)
             .map_err(|error| errors::response_failed(&self.responder.name, &error))
+    }
+}
+
+/// The state of the write id that the caller has sent. An id that the gate has assigned does not count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CallerWriteId {
+    /// The caller has sent no id, or the method has no ids.
+    Absent,
+    /// This member knows no later leader than the one in the id.
+    Current,
+    /// The id names an earlier leader.
+    Outdated,
+}
+
+/// The inputs of [`decide_retry`]. A write that can no longer commit counts as NOT_LEADER and not proposed.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct FailedAttempt {
+    pub(super) reason: Option<Reason>,
+    /// Only `Some(false)` proves that the attempt cannot take effect.
+    pub(super) proposed: Option<bool>,
+    /// Whether the gate has kept a copy of the request.
+    pub(super) has_copy: bool,
+    pub(super) caller_id: CallerWriteId,
+}
+
+impl FailedAttempt {
+    /// Whether the attempt has found no leader, and cannot take effect.
+    pub(super) fn lacks_leader(&self) -> bool {
+        let reasons = [Reason::NotLeader, Reason::NoLeader, Reason::NotReady];
+        self.proposed == Some(false) && self.reason.is_some_and(|reason| reasons.contains(&reason))
+    }
+}
+
+/// The next step after a failed attempt. Unless it is `Fail`, the gate first waits for a leader, and fails
+/// the call if it may wait no longer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RetryDecision {
+    /// Return the error of the attempt.
+    Fail,
+    /// Send the copy of the request. A write receives a new id.
+    Resend,
+    /// Report the write id as outdated, because only its sender can replace it.
+    RequestNewId,
+}
+
+/// Decides whether a call is sent again. It never is while the failed attempt may still commit. (I10)
+pub(super) fn decide_retry(attempt: FailedAttempt) -> RetryDecision {
+    if !attempt.has_copy || !attempt.lacks_leader() {
+        return RetryDecision::Fail;
+    }
+    match attempt.caller_id {
+        CallerWriteId::Absent => RetryDecision::Resend,
+        CallerWriteId::Current => RetryDecision::RequestNewId,
+        CallerWriteId::Outdated => RetryDecision::Fail,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use nezha_api::errors::Reason::{NoLeader, NotLeader, NotReady, OutcomeUnknown, Stopping};
+
+    use super::CallerWriteId::{Absent, Current, Outdated};
+    use super::RetryDecision::{Fail, RequestNewId, Resend};
+    use super::{FailedAttempt, decide_retry};
+
+    #[test]
+    fn a_call_is_resent_only_if_it_found_no_leader_and_cannot_commit() {
+        // Reason, proposed, has a copy, id of the caller, decision.
+        let cases = [
+            (Some(NotLeader), Some(false), true, Absent, Resend),
+            (Some(NoLeader), Some(false), true, Absent, Resend),
+            (Some(NotReady), Some(false), true, Absent, Resend),
+            // The attempt may still commit.
+            (Some(NotLeader), Some(true), true, Absent, Fail),
+            (Some(NotLeader), None, true, Absent, Fail),
+            (Some(OutcomeUnknown), Some(true), true, Absent, Fail),
+            (Some(OutcomeUnknown), Some(true), true, Current, Fail),
+            // The error has another cause than a missing leader.
+            (Some(Stopping), Some(false), true, Absent, Fail),
+            (None, Some(false), true, Absent, Fail),
+            // The handler has consumed the request.
+            (Some(NotLeader), Some(false), false, Absent, Fail),
+            (Some(NotLeader), Some(false), false, Current, Fail),
+            // The gate never resends a write with the id of its caller.
+            (Some(NotLeader), Some(false), true, Current, RequestNewId),
+            (Some(NoLeader), Some(false), true, Current, RequestNewId),
+            (Some(NotLeader), Some(false), true, Outdated, Fail),
+        ];
+        for (reason, proposed, has_copy, caller_id, expected) in cases {
+            let attempt = FailedAttempt {
+                reason,
+                proposed,
+                has_copy,
+                caller_id,
+            };
+            assert_eq!(decide_retry(attempt), expected, "{attempt:?}");
+        }
     }
 }

@@ -43,7 +43,9 @@ pub(super) async fn send(
 ) -> Result<Response<Bytes>, PeerCallError> {
     let has_responded = Arc::new(AtomicBool::new(false));
     let admit = {
-        let (account, until, has_responded) = (call.account.clone(), call.deadline, has_responded.clone());
+        let account = call.account.clone();
+        let until = call.deadline;
+        let has_responded = has_responded.clone();
         move |response: http::Response<Body>| {
             if response.headers().contains_key(CUT_OFF) {
                 cut_off(&account);

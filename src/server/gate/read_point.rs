@@ -88,7 +88,8 @@ impl Readiness {
     /// Each call waits while this member [expects a leader](Readiness::expects_leader) or may be losing one,
     /// and a call of the etcd API for up to [`nezha_raft::Timing::leader_wait`] in any case.
     pub async fn wait_for_leader(&self, call: &CallContext, search: &mut LeaderSearch) -> bool {
-        let (changed, now) = (self.leader_changed.notified(), Instant::now());
+        let changed = self.leader_changed.notified();
+        let now = Instant::now();
         let info = self.responder.leader_info();
         let has_leader = info.leader.is_some();
         let is_new = has_leader && info != search.info;

@@ -55,7 +55,8 @@ impl Relay {
             .wait_for("the earlier calls of this connection", slot)
             .await?;
         let (member, channel) = self.connect(call.addressee)?;
-        let (mut request, permit) = (call.forwarded(message), PermitSlot::default());
+        let mut request = call.forwarded(message);
+        let permit = PermitSlot::default();
         self.raft.identity().sign(request.metadata_mut(), member.id);
         let sending = peer_call::send(channel, method.path(false), request, call, permit.clone());
         let response = match timeout_at(call.deadline, sending).await {

@@ -52,9 +52,12 @@ pub fn decode_call(call: ForwardedCall) -> Result<http::Request<Body>, Status> {
 
 /// Encodes the response of the router to a unary call. Also returns its extensions, which count its memory.
 pub async fn encode_response(response: http::Response<Body>) -> (ForwardedResponse, Extensions) {
-    let ((head, body), mut encoded) = (response.into_parts(), ForwardedResponse::default());
-    // Only a response with keys or values has a permit.
-    encoded.is_too_large = head.extensions.get().map_or(0, Permit::bytes) > MESSAGE_BYTES_MAX as u64;
+    let (head, body) = response.into_parts();
+    let mut encoded = ForwardedResponse {
+        // Only a response with keys or values has a permit.
+        is_too_large: head.extensions.get().map_or(0, Permit::bytes) > MESSAGE_BYTES_MAX as u64,
+        ..ForwardedResponse::default()
+    };
     if !encoded.is_too_large {
         encoded.headers = encode_headers(&head.headers);
         // Without a message, the caller reports an unknown outcome.
@@ -75,10 +78,8 @@ pub(super) fn decode_response(response: ForwardedResponse) -> Result<Response<By
         .get(PREFIX_BYTES..)
         .ok_or_else(|| malformed("no message"))?;
     // A copy, so that a slow client does not keep the buffer of the stream in memory.
-    let (metadata, message) = (
-        MetadataMap::from_headers(headers),
-        Bytes::copy_from_slice(message),
-    );
+    let message = Bytes::copy_from_slice(message);
+    let metadata = MetadataMap::from_headers(headers);
     Ok(Response::from_parts(metadata, message, Extensions::new()))
 }
 

@@ -337,10 +337,10 @@ fn apply_entry(
     let Some((caller, request)) = command else {
         return Ok(TxnResult::default());
     };
-    let mut needs = Vec::new();
+    let mut required = Vec::new();
     if auth.is_enabled() {
-        needs = auth::of_request(request, records(entry));
-        auth.check(*caller, &needs, Some(&mut batch.system))?;
+        required = auth::required_permissions(request, records(entry));
+        auth.check(*caller, &required, Some(&mut batch.system))?;
     }
     if batch.is_importing && conflicts_with_import(*caller, request) {
         return Err(Refusal::Importing.into());
@@ -353,7 +353,7 @@ fn apply_entry(
                 responds: (context.responds)(entry.log_id.index),
             };
             let result = applier.apply(txn)?;
-            auth.record_writer(*caller, &needs, &mut batch.system)?;
+            auth.record_writer(*caller, &required, &mut batch.system)?;
             return Ok(result);
         }
         Request::LeaseGrant(grant) => {

@@ -17,7 +17,7 @@ use nezha_api::log::{LeaseGrant, LeaseRevoke};
 use nezha_api::peer::{RenewRequest, RenewResponse};
 use nezha_store::index::{IndexError, IndexView};
 use nezha_store::system::SystemBatch;
-use nezha_store::system::auth::{Action, Caller, Need};
+use nezha_store::system::auth::{Action, Caller, RequiredPermission};
 use nezha_store::txn::{AuthError, CommandResult, Refusal};
 use nezha_store::{Store, command};
 use tokio::sync::Semaphore;
@@ -61,14 +61,14 @@ pub struct LeaseHandler {
     renewal_threads: Arc<Semaphore>,
 }
 
-/// Returns whether `caller` has `need` in the state of `rows`. Blocking.
+/// Returns whether `caller` has `permission` in the state of `rows`. Blocking.
 fn is_allowed(
     store: &Store,
     caller: Caller,
-    need: Need,
+    permission: RequiredPermission,
     rows: &mut SystemBatch<'_>,
 ) -> Result<bool, IndexError> {
-    match store.auth().check(caller, &[need], Some(rows)) {
+    match store.auth().check(caller, &[permission], Some(rows)) {
         Ok(()) => Ok(true),
         Err(error) => error.into_refusal().map(|_| false),
     }
@@ -143,7 +143,12 @@ impl LeaseHandler {
                 if waiting.strong_count() == 0 {
                     return Err(IndexError::Canceled);
                 }
-                is_allowed(&store, caller, Need::Lease(Action::Write, id), &mut rows)
+                is_allowed(
+                    &store,
+                    caller,
+                    RequiredPermission::Lease(Action::Write, id),
+                    &mut rows,
+                )
             };
             ids.into_iter().map(check).collect::<Result<_, IndexError>>()
         });
@@ -167,7 +172,7 @@ impl LeaseHandler {
                 if is_canceled() {
                     return Err(IndexError::Canceled);
                 }
-                is_allowed(&store, caller, Need::Lease(action, id), &mut rows)
+                is_allowed(&store, caller, RequiredPermission::Lease(action, id), &mut rows)
             })
         };
         self.readers

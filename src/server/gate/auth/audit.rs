@@ -5,7 +5,7 @@ use std::ops::Bound;
 use std::time::SystemTime;
 
 use nezha_api::errors::{CallError, Reason};
-use nezha_store::system::auth::{Action, Need};
+use nezha_store::system::auth::{Action, RequiredPermission};
 use serde_json::{Value, json};
 use tonic::Code;
 
@@ -36,14 +36,15 @@ impl AuditRecord {
     /// Creates the record of a call. `is_due`: it is a write that needs a line.
     pub(super) fn new(
         method: &'static str,
-        (user, user_id): (&str, u64),
+        user: &str,
+        user_id: u64,
         request: &dyn Debug,
-        needs: &[Need],
+        required: &[RequiredPermission],
         is_due: bool,
     ) -> Self {
-        let (user, has_request) = match needs {
-            [Need::Login(name)] => (name.as_str(), true),
-            _ => (user, matches!(needs, [Need::Root])),
+        let (user, has_request) = match required {
+            [RequiredPermission::Login(name)] => (name.as_str(), true),
+            _ => (user, matches!(required, [RequiredPermission::Root])),
         };
         Self {
             method,
@@ -59,7 +60,7 @@ impl AuditRecord {
         &mut self,
         log: &AuditLog,
         client: &Connection,
-        needs: &[Need],
+        required: &[RequiredPermission],
         error: Option<&CallError>,
     ) {
         let code = error.map_or(Code::Ok, |error| error.code);
@@ -67,11 +68,13 @@ impl AuditRecord {
         if !std::mem::take(&mut self.is_due) && !is_refused {
             return;
         }
-        let class = match needs {
+        let class = match required {
             // The client has chosen the name.
-            [Need::Login(_)] if error.is_some() => Class::RateLimited(client.host()),
-            [Need::Root] if !is_refused => Class::Admin,
-            [] | [Need::Keys(..) | Need::Lease(..), ..] if !is_refused => Class::Write(self.user.clone()),
+            [RequiredPermission::Login(_)] if error.is_some() => Class::RateLimited(client.host()),
+            [RequiredPermission::Root] if !is_refused => Class::Admin,
+            [] | [RequiredPermission::Keys(..) | RequiredPermission::Lease(..), ..] if !is_refused => {
+                Class::Write(self.user.clone())
+            }
             _ => {
                 let is_admin = self.request.is_some();
                 Class::RateLimited(format!("{is_refused} {is_admin} {} {}", client.host(), self.user))
@@ -93,13 +96,13 @@ impl AuditRecord {
                 Some(error) => error.reason.map_or("FAILED", Reason::as_str),
             };
             // Reads must not displace the changes.
-            let mut needs = Vec::from_iter(needs);
-            needs.sort_by_key(|need| match need {
-                Need::Lease(..) => 0,
-                Need::Keys(Action::Write, _) => 1,
+            let mut required = Vec::from_iter(required);
+            required.sort_by_key(|permission| match permission {
+                RequiredPermission::Lease(..) => 0,
+                RequiredPermission::Keys(Action::Write, _) => 1,
                 _ => 2,
             });
-            let keys = needs.iter().copied().filter_map(describe);
+            let keys = required.iter().copied().filter_map(describe);
             json!({
                 "time": humantime::format_rfc3339_millis(SystemTime::now()).to_string(),
                 "user": self.user,
@@ -109,28 +112,28 @@ impl AuditRecord {
                 "method": self.method,
                 "result": result,
                 "keys": Vec::from_iter(keys.take(ranges_max)),
-                "omitted_keys": needs.len().saturating_sub(ranges_max),
+                "omitted_keys": required.len().saturating_sub(ranges_max),
                 "request": self.request,
             })
         });
     }
 }
 
-fn describe(need: &Need) -> Option<Value> {
+fn describe(permission: &RequiredPermission) -> Option<Value> {
     let text = |bound: &Bound<bytes::Bytes>| match bound {
         Bound::Included(key) | Bound::Excluded(key) => {
             key.escape_ascii().take(KEY_CHARS_MAX).map(char::from).collect()
         }
         Bound::Unbounded => "\\x00".to_owned(),
     };
-    Some(match need {
-        Need::Keys(access, range) if matches!(range.end, Bound::Included(_)) => {
+    Some(match permission {
+        RequiredPermission::Keys(access, range) if matches!(range.end, Bound::Included(_)) => {
             json!({"access": access, "key": text(&range.start)})
         }
-        Need::Keys(access, range) => {
+        RequiredPermission::Keys(access, range) => {
             json!({"access": access, "key": text(&range.start), "range_end": text(&range.end)})
         }
-        Need::Lease(access, id) => json!({"access": access, "lease": format!("{id:x}")}),
+        RequiredPermission::Lease(access, id) => json!({"access": access, "lease": format!("{id:x}")}),
         _ => return None,
     })
 }

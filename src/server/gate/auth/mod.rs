@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 use nezha_api::errors::{self, CallError};
 use nezha_raft::PeerIdentity;
 use nezha_store::Store;
-use nezha_store::system::auth::{Action, Auth, AuthState, Caller, Need};
+use nezha_store::system::auth::{Action, Auth, AuthState, Caller, RequiredPermission};
 use nezha_store::txn::{AuthError, CommandError, Refusal};
 use tokio::time::Instant;
 use tonic::Code;
@@ -27,7 +27,7 @@ use crate::logging::audit::AuditLog;
 use crate::memory::Account;
 use crate::node_state::Readiness;
 use audit::AuditRecord;
-use tokens::Tokens;
+use tokens::{Claims, Tokens};
 
 /// Checks the calls of one member.
 pub struct Authorizer {
@@ -144,7 +144,7 @@ impl Authorizer {
         let mut authorization = self.prepare(request, call);
         // Before the check, because the users may arrive at any time. Apply checks the calls in the log.
         let is_undecided =
-            self.are_users_unknown() && authorization.needs_root() && !authorization.is_leader_write;
+            self.are_users_unknown() && authorization.requires_root() && !authorization.is_leader_write;
         let checked = authorization.check();
         authorization.start_record(request, call);
         authorization.refusal = checked.err();
@@ -167,9 +167,9 @@ impl Authorizer {
         call: &mut CallContext,
     ) -> Option<Authorization> {
         let mut authorization = self.prepare(request, call);
-        let is_newer =
-            |(caller, _): (Caller, _)| caller.login_revision > self.auth().state().settings.revision;
-        if authorization.needs_root() && !(self.readiness.is_ready() && self.auth().state().users.is_empty())
+        let is_newer = |claims: Claims| claims.caller.login_revision > self.auth().state().settings.revision;
+        if authorization.requires_root()
+            && !(self.readiness.is_ready() && self.auth().state().users.is_empty())
             || call.token().and_then(tokens::claims).is_some_and(is_newer)
         {
             return None;
@@ -181,7 +181,8 @@ impl Authorizer {
 
     /// Waits until this member has applied all acknowledged changes. Errors: those of a linearizable read.
     pub async fn catch_up(&self, call: &CallContext) -> Result<(), CallError> {
-        let (mut call, now) = (call.clone(), Instant::now());
+        let mut call = call.clone();
+        let now = Instant::now();
         let remaining = call.deadline.saturating_duration_since(now);
         call.deadline = now + self.readiness.raft.timing().auth_wait(remaining);
         self.readiness.wait_readable(false, &call).await.map(drop)
@@ -205,10 +206,10 @@ impl Authorizer {
             authorizer: self.clone(),
             account: call.account.clone(),
             caller: call.caller,
-            needs: if is_open {
-                vec![Need::Nothing]
+            required_permissions: if is_open {
+                vec![RequiredPermission::Nothing]
             } else {
-                request.method.needs(request.message)
+                request.method.required_permissions(request.message)
             },
             revocations: 0,
             is_leader_write: request.access() == Access::LeaderWrite,
@@ -223,7 +224,7 @@ pub struct Authorization {
     authorizer: Arc<Authorizer>,
     account: Account,
     caller: Caller,
-    needs: Vec<Need>,
+    required_permissions: Vec<RequiredPermission>,
     /// [`Auth::revocations`] before the last successful check.
     revocations: u64,
     is_leader_write: bool,
@@ -234,14 +235,14 @@ pub struct Authorization {
 }
 
 impl Authorization {
-    fn needs_root(&self) -> bool {
-        matches!(self.needs[..], [Need::Root]) && self.caller != Caller::MEMBER
+    fn requires_root(&self) -> bool {
+        matches!(self.required_permissions[..], [RequiredPermission::Root]) && self.caller != Caller::MEMBER
     }
 
     fn check(&mut self) -> Result<(), AuthError> {
         let auth = self.authorizer.auth();
         let revocations = auth.revocations();
-        match auth.check(self.caller, &self.needs, None) {
+        match auth.check(self.caller, &self.required_permissions, None) {
             Ok(()) => self.revocations = revocations,
             Err(CommandError::Refused(Refusal::Auth(error))) => return Err(error),
             Err(error) => unreachable!("a check without leases reads no index: {error:?}"),
@@ -276,8 +277,10 @@ impl Authorization {
     /// Records the result of the call, and returns it. A read is checked again, because it may have waited
     /// for its read index or for memory, and may then have seen writes that follow a revocation.
     pub fn finish<T>(&mut self, result: Result<T, CallError>) -> Result<T, CallError> {
-        let writes = |need: &Need| matches!(need, Need::Keys(Action::Write, _));
-        if !self.is_leader_write && !self.needs.iter().any(writes) {
+        let writes = |permission: &RequiredPermission| {
+            matches!(permission, RequiredPermission::Keys(Action::Write, _))
+        };
+        if !self.is_leader_write && !self.required_permissions.iter().any(writes) {
             self.recheck()?;
         }
         self.record(result.as_ref().err());
@@ -288,34 +291,36 @@ impl Authorization {
         if self.authorizer.audit_log.is_some() && call.origin == Origin::Client {
             let user = self.authorizer.auth().state().name(self.caller).cloned();
             let is_due = self.is_leader_write && self.authorizer.audits_writes;
-            let (path, user) = (request.method.row().path(call.is_etcd), user.unwrap_or_default());
+            let path = request.method.row().path(call.is_etcd);
+            let user = user.unwrap_or_default();
+            let user_id = if self.caller == Caller::INVALID {
+                0
+            } else {
+                self.caller.user_id
+            };
             self.record = Some(Box::new(AuditRecord::new(
                 path,
-                (
-                    &user,
-                    if self.caller == Caller::INVALID {
-                        0
-                    } else {
-                        self.caller.user_id
-                    },
-                ),
+                &user,
+                user_id,
                 request.method.debug(request.message),
-                &self.needs,
+                &self.required_permissions,
                 is_due,
             )));
             if self.is_leader_write {
-                self.needs.iter_mut().for_each(Need::copy_keys);
+                self.required_permissions
+                    .iter_mut()
+                    .for_each(RequiredPermission::copy_keys);
             }
         } else if self.is_leader_write {
             // The keys would keep the values of the request in memory.
-            self.needs = Vec::new();
+            self.required_permissions = Vec::new();
         }
     }
 
     /// Writes the line of the call to the audit log, if it needs one.
     fn record(&mut self, error: Option<&CallError>) {
         if let (Some(record), Some(log)) = (&mut self.record, &self.authorizer.audit_log) {
-            record.write(log, &self.account, &self.needs, error);
+            record.write(log, &self.account, &self.required_permissions, error);
         }
     }
 }
@@ -325,9 +330,12 @@ impl Drop for Authorization {
     fn drop(&mut self) {
         if let Some(error) = self.refusal.filter(|_| self.record.is_some()) {
             // The line has space for only a few ranges, so allowed ones must not displace the others.
-            let (auth, caller) = (self.authorizer.auth(), self.caller);
-            self.needs
-                .retain(|need| auth.check(caller, std::slice::from_ref(need), None).is_err());
+            let auth = self.authorizer.auth();
+            let caller = self.caller;
+            self.required_permissions.retain(|permission| {
+                auth.check(caller, std::slice::from_ref(permission), None)
+                    .is_err()
+            });
             self.record(Some(&auth_error(error)));
         } else if self.record.as_ref().is_some_and(|record| record.is_due) {
             self.record(Some(&errors::plain(Code::Cancelled, "")));

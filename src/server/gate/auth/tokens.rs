@@ -28,7 +28,7 @@ const CACHED_MAX: NonZero<usize> = NonZero::new(100_000).expect("it is above zer
 /// A token may claim this much more than the longest lifetime, because the clocks of the members differ.
 const CLOCK_MARGIN_MS: u64 = 5 * 60_000;
 
-/// The tokens of one member.
+/// Issues and verifies tokens, and caches the verified ones.
 pub struct Tokens {
     identity: Arc<PeerIdentity>,
     ttl_ms: u64,
@@ -43,12 +43,19 @@ struct Verified {
     key: TokenKey,
 }
 
+/// The signed fields of a token.
+pub(super) struct Claims {
+    pub(super) caller: Caller,
+    /// In milliseconds since the Unix epoch.
+    expiry: u64,
+}
+
 fn now_ms() -> u64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
 }
 
 /// Returns the caller and the expiry that a token claims, without verifying them.
-pub(super) fn claims(token: &str) -> Option<(Caller, u64)> {
+pub(super) fn claims(token: &str) -> Option<Claims> {
     let mut numbers = token
         .strip_prefix("1.")?
         .split('.')
@@ -57,7 +64,8 @@ pub(super) fn claims(token: &str) -> Option<(Caller, u64)> {
         user_id: numbers.next()?,
         login_revision: numbers.next()?,
     };
-    Some((caller, numbers.next()?))
+    let expiry = numbers.next()?;
+    Some(Claims { caller, expiry })
 }
 
 impl Tokens {
@@ -87,7 +95,8 @@ impl Tokens {
 
     /// Returns the caller of a token, unless it is forged or has expired. Its user may no longer exist.
     pub(super) fn verify(&self, settings: &Settings, token: &str) -> Option<Caller> {
-        let (key, now) = (settings.token_key.as_ref()?, now_ms());
+        let key = settings.token_key.as_ref()?;
+        let now = now_ms();
         let extend = |token: &mut Verified| {
             let is_valid = now < token.expiry && token.key == *key;
             if is_valid && self.is_sliding {
@@ -98,7 +107,7 @@ impl Tokens {
         if let Some(verified) = self.verified.lock().get_mut(token) {
             return extend(verified);
         }
-        let (caller, expiry) = claims(token)?;
+        let Claims { caller, expiry } = claims(token)?;
         // No member issues other claims. They would escape a change of the password or of the key.
         let is_plausible = caller.user_id > Caller::MEMBER.user_id
             && (1..=settings.revision).contains(&caller.login_revision)

@@ -160,22 +160,22 @@ impl Viewers {
 
     /// Returns the permissions of `caller` in the current state of this member. Errors: INVALID_TOKEN.
     fn permissions(&self, caller: Caller, prefix: &str) -> Result<Viewer, CallError> {
-        let has = |needs: Vec<_>| {
+        let has = |required: Vec<_>| {
             self.services
                 .node
                 .store
                 .auth()
-                .check(caller, &needs, None)
+                .check(caller, &required, None)
                 .is_ok()
         };
-        if !has((STATUS.needs)(&StatusRequest::default())) {
+        if !has((STATUS.required_permissions)(&StatusRequest::default())) {
             return Err(auth_error(AuthError::InvalidToken));
         }
         Ok(Viewer {
             caller,
-            sees_gc: has((GC_STATUS.needs)(&GcStatusRequest {})),
-            sees_clients: has((CLIENTS.needs)(&ClientsRequest {})),
-            sees_prefix: has((LIST_CHILDREN.needs)(&children_of(prefix))),
+            sees_gc: has((GC_STATUS.required_permissions)(&GcStatusRequest {})),
+            sees_clients: has((CLIENTS.required_permissions)(&ClientsRequest {})),
+            sees_prefix: has((LIST_CHILDREN.required_permissions)(&children_of(prefix))),
         })
     }
 }

@@ -78,7 +78,8 @@ pub(crate) fn import(
     }
     if request.enable_auth && !settings.enabled {
         settings.revision += 1;
-        (settings.enabled, settings.token_key) = (true, token_key.cloned());
+        settings.enabled = true;
+        settings.token_key = token_key.cloned();
         settings.enabled_revision = settings.revision;
     }
     rows.set(b"", Some(settings));

@@ -4,7 +4,7 @@ mod caller;
 mod change;
 mod import;
 mod key_set;
-mod need;
+mod required_permission;
 mod rows;
 mod state;
 #[cfg(test)]
@@ -27,8 +27,8 @@ pub use caller::Caller;
 pub(crate) use change::apply;
 pub use import::check_import;
 pub(crate) use import::{import, may_import};
-pub(crate) use need::of_request;
-pub use need::{Action, Need};
+pub(crate) use required_permission::required_permissions;
+pub use required_permission::{Action, RequiredPermission};
 pub use rows::{COST_MAX, NAME_BYTES_MAX, ROOT, Role, Settings, User};
 pub use state::AuthState;
 
@@ -41,20 +41,23 @@ pub struct Auth {
 }
 
 impl Auth {
-    /// Decides whether `caller` has all `needs`. Without `leases`, it skips [`Need::Lease`], which apply or
-    /// the handler must then check.
+    /// Decides whether `caller` has all `required` permissions. Without `leases`, it skips
+    /// [`RequiredPermission::Lease`], which apply or the handler must then check.
     ///
     /// Errors: `UserRequired`, `InvalidToken`, `PermissionDenied`; those of the index only with `leases`.
     pub fn check(
         &self,
         caller: Caller,
-        needs: &[Need],
+        required: &[RequiredPermission],
         mut leases: Option<&mut SystemBatch<'_>>,
     ) -> Result<(), CommandError> {
         let state = self.state();
         if !state.settings.enabled
             || caller == Caller::MEMBER
-            || matches!(needs, [Need::Nothing | Need::Login(_)])
+            || matches!(
+                required,
+                [RequiredPermission::Nothing | RequiredPermission::Login(_)]
+            )
         {
             return Ok(());
         }
@@ -66,15 +69,16 @@ impl Auth {
         }
         // A request has the same action for all its leases.
         let mut checked_leases = BTreeSet::new();
-        for need in needs {
-            let is_allowed = match (need, &mut leases) {
-                (Need::Nothing | Need::Login(_), _) | (Need::Lease(..), None) => true,
-                (Need::Root, _) => false,
-                (Need::User(name), _) => self.state().name(caller) == Some(name),
-                (Need::Role(name), _) => permissions.roles.contains(name),
-                (Need::Keys(action, range), _) => permissions.keys(*action).covers(range),
-                (Need::Lease(_, id), Some(_)) if !checked_leases.insert(*id) => true,
-                (Need::Lease(action, id), Some(rows)) => match lease::get(rows, *id)? {
+        for permission in required {
+            let is_allowed = match (permission, &mut leases) {
+                (RequiredPermission::Nothing | RequiredPermission::Login(_), _)
+                | (RequiredPermission::Lease(..), None) => true,
+                (RequiredPermission::Root, _) => false,
+                (RequiredPermission::User(name), _) => self.state().name(caller) == Some(name),
+                (RequiredPermission::Role(name), _) => permissions.roles.contains(name),
+                (RequiredPermission::Keys(action, range), _) => permissions.keys(*action).covers(range),
+                (RequiredPermission::Lease(_, id), Some(_)) if !checked_leases.insert(*id) => true,
+                (RequiredPermission::Lease(action, id), Some(rows)) => match lease::get(rows, *id)? {
                     None => true,
                     // Another user could otherwise attach a key, and keep the owner from renewing its lease.
                     Some(lease) if lease.keys == 0 => [0, caller.user_id].contains(&lease.user_id),
@@ -91,19 +95,20 @@ impl Auth {
         Ok(())
     }
 
-    /// Records that `caller` may write all keys of the leases in `needs`, so that its next check reads none
-    /// of them. Apply must call it after each transaction that has passed [`Auth::check`] and has run.
+    /// Records that `caller` may write all keys of the leases in `required`, so that its next check reads
+    /// none of them. Apply must call it after each transaction that has passed [`Auth::check`] and has run.
     pub(crate) fn record_writer(
         &self,
         caller: Caller,
-        needs: &[Need],
+        required: &[RequiredPermission],
         rows: &mut SystemBatch<'_>,
     ) -> Result<(), IndexError> {
-        for need in needs {
-            if let Need::Lease(Action::Write, id) = need
+        for permission in required {
+            if let RequiredPermission::Lease(Action::Write, id) = permission
                 && let Some(mut lease) = lease::get(rows, *id)?
             {
-                (lease.writer_id, lease.writer_revision) = (caller.user_id, self.state().settings.revision);
+                lease.writer_id = caller.user_id;
+                lease.writer_revision = self.state().settings.revision;
                 lease::set(rows, *id, Some(lease));
             }
         }
@@ -112,7 +117,7 @@ impl Auth {
 
     /// Whether `caller` has all permissions. Each caller has them while authentication is off.
     pub fn is_root(&self, caller: Caller) -> bool {
-        self.check(caller, &[Need::Root], None).is_ok()
+        self.check(caller, &[RequiredPermission::Root], None).is_ok()
     }
 
     /// Whether authentication is on.
@@ -143,7 +148,8 @@ impl Auth {
     pub(crate) fn commit(&self, index: &dyn Index, writes: WriteSet) -> Result<(), IndexError> {
         let rows = writes.system.clone();
         index.commit(writes)?;
-        let (mut state, mut revokes) = (self.state.write(), false);
+        let mut state = self.state.write();
+        let mut revokes = false;
         for (key, value) in rows.iter() {
             revokes |= state.load_row(&key, value.as_deref())?;
         }

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::caller::Caller;
 use super::key_set::KeySet;
-use super::need::Action;
+use super::required_permission::Action;
 use super::rows::{ROOT, Role, Settings, User};
 use crate::index::{Index, IndexError, IndexView};
 use crate::system::row::{SystemRow, decode, invalid_row};
@@ -78,7 +78,8 @@ impl AuthState {
 
     /// Reads all users and roles of a view. Blocking.
     pub fn of_view(view: &dyn IndexView) -> Result<Self, IndexError> {
-        let (mut state, mut failed) = (Self::default(), None);
+        let mut state = Self::default();
+        let mut failed = None;
         let mut load = |key: &[u8], value: &[u8]| {
             failed = failed.take().or(state.load_row(key, Some(value)).err());
             ControlFlow::Continue(())
