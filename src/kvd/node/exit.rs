@@ -235,6 +235,10 @@ mod tests {
     use super::*;
 
     #[test]
+    #[expect(
+        clippy::too_many_lines,
+        reason = "one flat table of errors and their exit codes"
+    )]
     fn refusals_have_their_own_exit_codes() {
         let dir = || "d".into();
         let boot = |error: DataDirError| NodeError::Bootstrap(error.into());

@@ -10,7 +10,7 @@ use nezha_gc::policy;
 use nezha_raft::{OfflineStore, RaftHandle, RaftSettings};
 use nezha_server::config::{Bootstrap, Config, GcMode, MIB};
 use nezha_server::membership::bootstrap::{self, BootstrapError, PeerCaller, auto_join};
-use nezha_server::{Phase, StartPhase};
+use nezha_server::{DirContents, Phase, StartPhase};
 use nezha_store::data_dir::{DataDir, DataDirError, FileBudget, Identity, has_etcd_data};
 use nezha_store::{Executor, Store, StoreOptions};
 use nezha_vlog::fs::{DiskSpace, Fs};
@@ -44,8 +44,20 @@ pub(super) struct OpenedDir {
     pub identity: Option<Identity>,
     /// With `--auto-membership`: the member in this directory, if it is removed or corrupt.
     pub removed: Option<Identity>,
+    /// The incarnation of `identity`, or a new one.
+    pub incarnation: u64,
     /// Free disk space that is reserved for gc.
     pub disk_reserve_bytes: u64,
+}
+
+impl OpenedDir {
+    pub fn contents(&self) -> DirContents {
+        match (&self.identity, &self.removed) {
+            (Some(_), _) => DirContents::Member,
+            (None, Some(_)) => DirContents::RemovedMember,
+            (None, None) => DirContents::Empty,
+        }
+    }
 }
 
 /// Opens the data directory, and creates it if needed. With `--auto-membership`, asks the other members
@@ -110,8 +122,12 @@ pub(super) async fn open_data_dir(
             (identity, None)
         }
     };
+    let incarnation = identity
+        .as_ref()
+        .map_or_else(|| rand::random_range(1..=u64::MAX), |found| found.incarnation);
     Ok(OpenedDir {
         data,
+        incarnation,
         identity,
         removed,
         disk_reserve_bytes: disk_reserve_bytes(config, space),

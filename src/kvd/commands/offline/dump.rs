@@ -209,6 +209,10 @@ enum Line {
 }
 
 impl fmt::Display for Line {
+    #[expect(
+        clippy::too_many_lines,
+        reason = "one flat match with the format of each line"
+    )]
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let none = || "none".to_owned();
         match self {
