@@ -1,5 +1,8 @@
 //! The segmented Raft log of Nezha, which is also its value log.
 //!
+//! This is the central idea of the paper "Nezha" (ICDE 2026): key-value separation as in WiscKey (FAST 2016),
+//! without a second write of the value. ARCHITECTURE.md maps the paper to the code.
+//!
 //! A command is encoded once ([`Command`]) and gets its log index when it is appended. From then on its bytes
 //! are the same on the wire, in the log, in sorted value segments and in snapshots. Votes, entries,
 //! truncations and purges are written to one sequence of files, and one `fdatasync` covers everything that is

@@ -1,4 +1,7 @@
 //! Changes one key. `bulk_delete.rs` deletes the keys of a range or of a lease.
+//!
+//! This is where keys and values are separated, as in the paper "Nezha" (ICDE 2026): the index receives only
+//! the location of a long value, which stays in the Raft log.
 
 use std::collections::BTreeMap;
 

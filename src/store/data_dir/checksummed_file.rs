@@ -53,7 +53,7 @@ pub(super) fn repair(
     write(fs, path, kind, content).map(|()| true)
 }
 
-/// Like [`write`], for encoded content.
+/// Like [`write()`], for encoded content.
 pub(super) fn replace(fs: &dyn Fs, path: &Path, bytes: &[u8]) -> Result<(), DataDirError> {
     remove_temporary(fs, path)?;
     let temporary = temporary_path(path);
@@ -68,7 +68,7 @@ pub(super) fn replace(fs: &dyn Fs, path: &Path, bytes: &[u8]) -> Result<(), Data
     fs.sync_dir(dir).map_err(io_error("sync", dir))
 }
 
-/// Removes the temporary file of an unfinished [`write`] of `path`.
+/// Removes the temporary file of an unfinished [`write()`] of `path`.
 pub(super) fn remove_temporary(fs: &dyn Fs, path: &Path) -> Result<(), DataDirError> {
     let temporary = temporary_path(path);
     if fs.exists(&temporary).map_err(io_error("look for", &temporary))? {

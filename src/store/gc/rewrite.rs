@@ -6,6 +6,9 @@
 //!    of the history.
 //! 3. Flush the index.
 //! 4. Mark the inputs as obsolete. They are deleted when no reader pins them.
+//!
+//! The outputs are the sorted files of the paper "Nezha" (ICDE 2026). They need no hash index, because the
+//! index points to each record.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;

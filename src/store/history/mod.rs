@@ -7,7 +7,7 @@
 //! chain backwards.
 //!
 //! A **shortcut** is a row that is sorted by key, and names the revision of one change. Each delete has one,
-//! because the chain of a deleted key has no other start. Every [`SHORTCUT_INTERVAL`]th version has one too,
+//! because the chain of a deleted key has no other start. Every `SHORTCUT_INTERVAL`th version has one too,
 //! which bounds the steps of a read.
 //!
 //! `store/apply/history.rs` records changes and drops buckets. `compactor/` decides how long the cluster

@@ -5,7 +5,7 @@
 //! of the header, and each change of their effect needs a level that no release has: return it from
 //! [`needed_by`].
 //!
-//! All changes of one version share one new level. Increment [`LEVEL_MAX`] only if it still is the level of
+//! All changes of one version share one new level. Increment `LEVEL_MAX` only if it still is the level of
 //! the last release in `docs/operating/upgrades.md`. The job `upgrade` checks this.
 
 use std::sync::LazyLock;

@@ -11,6 +11,9 @@
 //! to [`BATCH_ROWS`] rows and [`BATCH_BYTES`] of records and keys. The gaps between its records add at most
 //! half of that. A longer record is prefetched into the page cache, and read when it is popped. Rows share
 //! the memory of the read that returned them.
+//!
+//! Sequential reads of sorted values are the reason for the fast scans in the paper "Nezha" (ICDE 2026). The
+//! parallel prefetching of unsorted values comes from WiscKey (FAST 2016).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;

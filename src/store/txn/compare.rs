@@ -56,7 +56,7 @@ impl<'a> Branch<'a> {
     /// Evaluates all comparisons on `state`, nested transactions included.
     ///
     /// Refuses with `Conflict` if a key has changed whose value the leader has compared, and with
-    /// `TooManyKeys` above [`COMPARED_KEYS_MAX`].
+    /// `TooManyKeys` above `COMPARED_KEYS_MAX`.
     pub fn choose(txn: &'a Txn, state: &mut dyn TxnState) -> Result<Branch<'a>, CommandError> {
         let keys_left = COMPARED_KEYS_MAX;
         Chooser { state, keys_left }.branch(txn)

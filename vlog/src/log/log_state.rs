@@ -96,7 +96,7 @@ impl LogState {
         });
     }
 
-    fn end_if_stdout_closed(&self) -> Result<(), Error> {
+    fn check_writable(&self) -> Result<(), Error> {
         match &self.poison {
             Some(poison) => Err(poison.error()),
             None if self.closed => Err(Error::Closed),
@@ -136,7 +136,7 @@ impl LogState {
     }
 
     pub(crate) fn append(&mut self, entries: Vec<Entry>, callback: SyncCallback) -> Result<Seq, Error> {
-        self.end_if_stdout_closed()?;
+        self.check_writable()?;
         let mut expected = self.hard_state.next_index();
         for entry in &entries {
             let index = entry.log_id.index;
@@ -165,18 +165,18 @@ impl LogState {
     }
 
     pub(crate) fn save_vote(&mut self, vote: Vote, callback: SyncCallback) -> Result<Seq, Error> {
-        self.end_if_stdout_closed()?;
+        self.check_writable()?;
         self.hard_state.vote = Some(vote);
         Ok(self.submit(LogWrite::Vote(vote), Some(callback)))
     }
 
     pub(crate) fn rotate(&mut self, bytes_min: u64, callback: SyncCallback) -> Result<Seq, Error> {
-        self.end_if_stdout_closed()?;
+        self.check_writable()?;
         Ok(self.submit(LogWrite::Rotate(bytes_min), Some(callback)))
     }
 
     pub(crate) fn save_committed(&mut self, committed: Option<LogId>) -> Result<Seq, Error> {
-        self.end_if_stdout_closed()?;
+        self.check_writable()?;
         self.hard_state.committed = committed;
         Ok(self.submit(LogWrite::Committed(committed), None))
     }
@@ -186,7 +186,7 @@ impl LogState {
         index: Option<u64>,
         callback: SyncCallback,
     ) -> Result<Seq, Error> {
-        self.end_if_stdout_closed()?;
+        self.check_writable()?;
         let from = index
             .map_or(0, |index| index.saturating_add(1))
             .max(self.hard_state.first_unpurged());
@@ -206,7 +206,7 @@ impl LogState {
     }
 
     pub(crate) fn purge(&mut self, upto: LogId, callback: SyncCallback) -> Result<Seq, Error> {
-        self.end_if_stdout_closed()?;
+        self.check_writable()?;
         if !self.hard_state.purge(upto) {
             return Ok(self.submit(LogWrite::Barrier, Some(callback)));
         }
