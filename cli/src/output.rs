@@ -18,7 +18,7 @@ use crate::error::CliError;
 pub use crate::table::format_table;
 use crate::terminal;
 
-/// Whether [`print`] has found that stdout has no reader.
+/// Whether [`print()`] has found that stdout has no reader.
 static IS_CLOSED: AtomicBool = AtomicBool::new(false);
 
 /// Asks `question` on stderr, and blocks until the user answers.

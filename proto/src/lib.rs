@@ -16,7 +16,13 @@ mod redacted;
 pub use messages::prefix_range;
 
 /// One module for each package.
-#[allow(missing_docs, dead_code, clippy::all, reason = "generated code")]
+#[allow(
+    missing_docs,
+    dead_code,
+    clippy::all,
+    clippy::pedantic,
+    reason = "generated code"
+)]
 mod generated {
     tonic::include_proto!("api");
 }

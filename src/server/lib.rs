@@ -39,4 +39,4 @@ pub use port::listener::PortServer;
 pub use port::peer_port::{DirContents, PeerPort};
 pub use port::router::{AddresseeCheck, PeerRouter, Router};
 pub use space::WriteController;
-pub use watch::Hub;
+pub use watch::WatchHub;

@@ -51,7 +51,7 @@ fn reason(output: &Output) -> String {
     lines.nth(1).unwrap_or_default().to_owned()
 }
 
-/// Runs `test` in a child process for each of [`SEEDS`]. It must fail with the planted `bug`, and pass
+/// Runs `test` in a child process for each of `SEEDS`. It must fail with the planted `bug`, and pass
 /// without it.
 pub fn is_caught(bug: &str, test: &str) {
     for seed in SEEDS {

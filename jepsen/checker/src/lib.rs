@@ -1,16 +1,16 @@
 //! Checks whether a recorded history of a key-value store is linearizable, and minimizes the operations that
 //! show a violation. Only [`history`] reads and writes files.
 //!
-//! - [`keys`]: searches a linearization of the operations on each key (Wing, Gong, Lowe). It treats the store
+//! - `keys`: searches a linearization of the operations on each key (Wing, Gong, Lowe). It treats the store
 //!   as a black box, except that it uses the order of revisions and the metadata in responses.
-//! - [`witness`]: compares all responses with the order that the revisions define. Each write that changes
+//! - `witness`: compares all responses with the order that the revisions define. Each write that changes
 //!   keys creates the next revision, so that one pass over the history checks all keys and scans.
-//! - [`transactions`]: verifies all transactions in the order of their revisions.
-//! - [`leases`]: checks that no key is deleted before its lease can have expired.
-//! - [`watches`]: compares the events of each watch with the writes, and with all other watches.
-//! - [`scans`]: searches a single revision at which all rows of a scan existed, without relying on the
+//! - `transactions`: verifies all transactions in the order of their revisions.
+//! - `leases`: checks that no key is deleted before its lease can have expired.
+//! - `watches`: compares the events of each watch with the writes, and with all other watches.
+//! - `scans`: searches a single revision at which all rows of a scan existed, without relying on the
 //!   reported revision.
-//! - [`sets`], [`durability`], [`revisions`]: simple, independent checks for lost elements, lost writes and
+//! - `sets`, `durability`, `revisions`: simple, independent checks for lost elements, lost writes and
 //!   wrong metadata.
 //! - [`check_restore`]: compares a restored backup with the writes up to its revision.
 //!

@@ -68,6 +68,10 @@ impl Runner<'_> {
         });
     }
 
+    #[expect(
+        clippy::too_many_lines,
+        reason = "one flat match with a short arm for each fault"
+    )]
     pub(crate) fn inject(&mut self, fault: &Fault) {
         let name = fault.name();
         match fault {
@@ -122,21 +126,7 @@ impl Runner<'_> {
                 duration,
             } => {
                 self.count_fault(name);
-                let outside = (0..self.hosts.len()).filter(|position| !targets.contains(position));
-                let mut links = Vec::new();
-                for other in outside {
-                    for target in targets {
-                        links.push((*target, other));
-                        if !one_way {
-                            links.push((other, *target));
-                        }
-                    }
-                }
-                for link in &links {
-                    Self::count(&mut self.partitions, *link, true);
-                    self.set_link(*link);
-                }
-                self.after(*duration, Scheduled::EndPartition(links));
+                self.partition(targets, *one_way, *duration);
             }
             Fault::ClosedPorts {
                 target,
@@ -150,13 +140,7 @@ impl Runner<'_> {
             }
             Fault::Delay { links, duration } => {
                 self.count_fault(name);
-                for link in links {
-                    Self::count(&mut self.delays, *link, true);
-                    self.set_link(*link);
-                    self.set_link((link.1, link.0));
-                    let more = Duration::from_millis(self.rng.random_range(0..1_000));
-                    self.after(*duration + more, Scheduled::EndDelay(*link));
-                }
+                self.delay(links, *duration);
             }
             Fault::Loss {
                 links,
@@ -185,19 +169,9 @@ impl Runner<'_> {
                 }
             }
             Fault::DiskFull { target, duration } => {
-                // A full disk may prevent a start, but must not end a running process.
                 self.count_fault(name);
                 let position = self.resolve(*target);
-                self.may_exit[position] |= self.hosts[position].running().is_none();
-                self.hosts[position].disk().fill(FULL_DISK_FREE_BYTES);
-                let number = self.recorder.fault(nezha_checker::history::Fault {
-                    kind: name.to_owned(),
-                    members: vec![self.hosts[position].name.clone()],
-                    detail: String::new(),
-                    began: self.recorder.last_invoked_at(),
-                    ended: None,
-                });
-                self.after(*duration, Scheduled::FreeDisk(position, number));
+                self.fill_disk(position, name, *duration);
             }
             Fault::SlowDisk {
                 target,
@@ -226,16 +200,7 @@ impl Runner<'_> {
             }
             Fault::SwapAddresses { targets, duration } => {
                 self.count_fault(name);
-                let mut names = Vec::new();
-                for position in targets {
-                    names.push(self.hosts[*position].name.clone());
-                    if self.alive[*position] {
-                        self.crash(*position, CrashKind::Kill);
-                        self.after(Duration::ZERO, Scheduled::Start(*position));
-                    }
-                }
-                net::misdirect(&names);
-                self.after(*duration, Scheduled::CorrectNames);
+                self.swap_addresses(targets, *duration);
             }
             Fault::Grow => {
                 self.count_fault(name);
@@ -260,6 +225,64 @@ impl Runner<'_> {
                 self.operator.push(Request::Admin(*call, endpoint));
             }
         }
+    }
+
+    /// Cuts the links from `targets` to all other hosts, and the links back unless `one_way` is set.
+    fn partition(&mut self, targets: &[usize], one_way: bool, duration: Duration) {
+        let outside = (0..self.hosts.len()).filter(|position| !targets.contains(position));
+        let mut links = Vec::new();
+        for other in outside {
+            for target in targets {
+                links.push((*target, other));
+                if !one_way {
+                    links.push((other, *target));
+                }
+            }
+        }
+        for link in &links {
+            Self::count(&mut self.partitions, *link, true);
+            self.set_link(*link);
+        }
+        self.after(duration, Scheduled::EndPartition(links));
+    }
+
+    /// Holds the messages of each link for `duration` and up to one more second.
+    fn delay(&mut self, links: &[(usize, usize)], duration: Duration) {
+        for link in links {
+            Self::count(&mut self.delays, *link, true);
+            self.set_link(*link);
+            self.set_link((link.1, link.0));
+            let more = Duration::from_millis(self.rng.random_range(0..1_000));
+            self.after(duration + more, Scheduled::EndDelay(*link));
+        }
+    }
+
+    fn fill_disk(&mut self, position: usize, fault: &str, duration: Duration) {
+        // A full disk may prevent a start, but must not end a running process.
+        self.may_exit[position] |= self.hosts[position].running().is_none();
+        self.hosts[position].disk().fill(FULL_DISK_FREE_BYTES);
+        let number = self.recorder.fault(nezha_checker::history::Fault {
+            kind: fault.to_owned(),
+            members: vec![self.hosts[position].name.clone()],
+            detail: String::new(),
+            began: self.recorder.last_invoked_at(),
+            ended: None,
+        });
+        self.after(duration, Scheduled::FreeDisk(position, number));
+    }
+
+    /// Restarts `targets`, and resolves their names to the wrong addresses for `duration`.
+    fn swap_addresses(&mut self, targets: &[usize], duration: Duration) {
+        let mut names = Vec::new();
+        for position in targets {
+            names.push(self.hosts[*position].name.clone());
+            if self.alive[*position] {
+                self.crash(*position, CrashKind::Kill);
+                self.after(Duration::ZERO, Scheduled::Start(*position));
+            }
+        }
+        net::misdirect(&names);
+        self.after(duration, Scheduled::CorrectNames);
     }
 
     fn cut_power_of_all(&mut self, downtime: Duration) {

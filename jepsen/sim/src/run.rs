@@ -12,7 +12,6 @@ use nezha_jepsen::space;
 use nezha_jepsen::workload::{self, Lease, Recorder, Scan, Workload};
 use nezha_store::HashOptions;
 use nezha_store::index::ScanRange;
-use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sha2::{Digest, Sha256};
@@ -68,20 +67,7 @@ pub fn run(options: &RunOptions) -> RunResult {
         Schedule::Mixed => Conditions::draw(options.seed, members),
         Schedule::PowerCuts | Schedule::OrdinaryDay => Conditions::default(),
     });
-    let (tick, rate) = if conditions.is_quick() {
-        (QUICK_TICK, QUICK_RATE)
-    } else {
-        (SLOW_TICK, SLOW_RATE)
-    };
-    let mut builder = turmoil::Builder::new();
-    builder
-        .rng_seed(rng.random())
-        .tick_duration(tick)
-        .tcp_capacity(1 << 16)
-        .enable_random_order()
-        .min_message_latency(Duration::from_micros(100))
-        .max_message_latency(Duration::from_millis(rng.random_range(1..20)))
-        .simulation_duration(Duration::from_secs(100_000));
+    let builder = draw_network(&mut rng, conditions);
     let seeds: Vec<u64> = names.iter().map(|_| rng.random()).collect();
     let draw = match options.schedule {
         Schedule::Mixed => plan::draw,
@@ -90,24 +76,9 @@ pub fn run(options: &RunOptions) -> RunResult {
     };
     let plan = draw(rng.random(), members, options.duration);
     let is_ordinary_day = options.schedule == Schedule::OrdinaryDay;
-    let recorder = Arc::new(Recorder::default());
-    let signals = Arc::new(Signals::default());
-    let backups = Arc::<Mutex<Vec<backup::Chain>>>::default();
-    let mut clients = Clients {
-        seed: rng.random(),
-        hosts: Vec::new(),
-        holds_many_leases: is_ordinary_day,
-        has_users: rng.random_ratio(1, USERS_ONE_IN),
-        backups: rng.random_ratio(1, BACKUPS_ONE_IN).then(|| backups.clone()),
-        workloads: workloads(rng.random_ratio(1, LONG_ONE_IN)),
-        clients: 16,
-        watchers: 3,
-        rate,
-        slowdown: conditions.slowdown(),
-        recorder: recorder.clone(),
-        signals: signals.clone(),
-    };
-    let queue = OperatorQueue::default();
+    let mut clients = draw_clients(&mut rng, conditions, is_ordinary_day);
+    let recorder = clients.recorder.clone();
+    let signals = clients.signals.clone();
     let mut runner = Runner {
         sim: builder.build(),
         hosts: Vec::new(),
@@ -122,7 +93,7 @@ pub fn run(options: &RunOptions) -> RunResult {
         scheduled: Vec::new(),
         partitions: BTreeMap::new(),
         delays: BTreeMap::new(),
-        operator: queue.clone(),
+        operator: OperatorQueue::default(),
         is_healed: false,
         invariants: Invariants::new(StdRng::seed_from_u64(rng.random())),
         schedule: options.schedule,
@@ -152,36 +123,15 @@ pub fn run(options: &RunOptions) -> RunResult {
         Runner::is_serving,
     ) && runner.check_idle_cluster()
     {
-        let shared = signals.clone();
-        runner.sim.client("clients", async move {
-            if let Err(error) = clients.run().await {
-                shared.violations.lock().push(format!("{error:#}"));
-            }
-            shared.done.store(true, Ordering::Relaxed);
-            Ok(())
-        });
-        let endpoints = names.iter().map(|name| client_addr(name)).collect();
-        runner
-            .sim
-            .client("operator", operator::run(queue, endpoints, conditions.slowdown()));
-        runner.wait_for("clients start", BOOTSTRAP_TIMEOUT, |_| {
-            signals.started.load(Ordering::Relaxed)
-        });
+        let backups = clients.backups.clone().unwrap_or_default();
+        runner.start_clients(clients, &names);
         runner.check_loaded_cluster();
         runner.play(options, &plan);
         runner.heal();
         if options.schedule == Schedule::Mixed {
             runner.check_progress();
         }
-        signals.stop.store(true, Ordering::Relaxed);
-        let stopped = |_: &Runner<'_>| signals.stopped.load(Ordering::Relaxed);
-        if runner.wait_for("clients stop", CONVERGE_TIMEOUT, stopped)
-            && runner.wait_for(
-                "all members have the same data",
-                CONVERGE_TIMEOUT,
-                Runner::is_converged,
-            )
-        {
+        if runner.stop_clients_and_converge(&signals) {
             if is_ordinary_day {
                 runner.wait_for_compaction();
             }
@@ -197,6 +147,49 @@ pub fn run(options: &RunOptions) -> RunResult {
     runner.check(recorder.history())
 }
 
+/// Draws the seed and the latencies of the simulated network.
+fn draw_network(rng: &mut StdRng, conditions: Conditions) -> turmoil::Builder {
+    let tick = if conditions.is_quick() {
+        QUICK_TICK
+    } else {
+        SLOW_TICK
+    };
+    let mut builder = turmoil::Builder::new();
+    builder
+        .rng_seed(rng.random())
+        .tick_duration(tick)
+        .tcp_capacity(1 << 16)
+        .enable_random_order()
+        .min_message_latency(Duration::from_micros(100))
+        .max_message_latency(Duration::from_millis(rng.random_range(1..20)))
+        .simulation_duration(Duration::from_secs(100_000));
+    builder
+}
+
+/// Draws the clients and their workloads. The caller sets the hosts.
+fn draw_clients(rng: &mut StdRng, conditions: Conditions, is_ordinary_day: bool) -> Clients {
+    let recorder = Arc::new(Recorder::default());
+    let signals = Arc::new(Signals::default());
+    Clients {
+        seed: rng.random(),
+        hosts: Vec::new(),
+        holds_many_leases: is_ordinary_day,
+        has_users: rng.random_ratio(1, USERS_ONE_IN),
+        backups: rng.random_ratio(1, BACKUPS_ONE_IN).then(Arc::default),
+        workloads: workloads(rng.random_ratio(1, LONG_ONE_IN)),
+        clients: 16,
+        watchers: 3,
+        rate: if conditions.is_quick() {
+            QUICK_RATE
+        } else {
+            SLOW_RATE
+        },
+        slowdown: conditions.slowdown(),
+        recorder,
+        signals,
+    }
+}
+
 fn workloads(long: bool) -> Vec<Arc<dyn Workload>> {
     let mut chosen = workload::named("register,set,counter,churn,txn").expect("these exist");
     chosen.push(Arc::new(Lease::with_fast_clocks()));
@@ -209,6 +202,39 @@ fn workloads(long: bool) -> Vec<Arc<dyn Workload>> {
 }
 
 impl Runner<'_> {
+    /// Starts the clients and the operator, and waits until the load has started.
+    fn start_clients(&mut self, clients: Clients, names: &[String]) {
+        let signals = clients.signals.clone();
+        let shared = signals.clone();
+        self.sim.client("clients", async move {
+            if let Err(error) = clients.run().await {
+                shared.violations.lock().push(format!("{error:#}"));
+            }
+            shared.done.store(true, Ordering::Relaxed);
+            Ok(())
+        });
+        let queue = self.operator.clone();
+        let slowdown = self.conditions.slowdown();
+        let endpoints = names.iter().map(|name| client_addr(name)).collect();
+        self.sim
+            .client("operator", operator::run(queue, endpoints, slowdown));
+        self.wait_for("clients start", BOOTSTRAP_TIMEOUT, |_| {
+            signals.started.load(Ordering::Relaxed)
+        });
+    }
+
+    /// Returns whether the clients have stopped and all members have reached the same data in time.
+    fn stop_clients_and_converge(&mut self, signals: &Signals) -> bool {
+        signals.stop.store(true, Ordering::Relaxed);
+        let stopped = |_: &Runner<'_>| signals.stopped.load(Ordering::Relaxed);
+        self.wait_for("clients stop", CONVERGE_TIMEOUT, stopped)
+            && self.wait_for(
+                "all members have the same data",
+                CONVERGE_TIMEOUT,
+                Runner::is_converged,
+            )
+    }
+
     fn read(&mut self, signals: &Signals) {
         let names = self.members().map(|host| host.name.clone()).collect();
         *signals.members.lock() = names;

@@ -9,7 +9,7 @@ use anyhow::Result;
 use nezha_checker::Finding;
 use tokio::runtime::Handle;
 
-use super::converge::{self, BOUND};
+use super::converge::{self, BOUND, Converged};
 use super::finals;
 use super::load::{self, Load};
 use super::machine::version_of;
@@ -109,19 +109,7 @@ pub fn play(
     nemesis.heal();
     nemesis.inject_missing(&context.schedule);
     let converged = converge::wait(runtime, &mut nemesis, asking);
-    let text = |time: Option<Duration>| {
-        time.map_or("never".to_owned(), |time| format!("{:.1} s", time.as_secs_f64()))
-    };
-    let (leader, serving) = (text(converged.leader), text(converged.serving));
-    results.converged = format!(
-        "recovery after the repair: leader elected after {leader}, all members serving after {serving}"
-    );
-    console.say(&results.converged);
-    if !converged.silent.is_empty() {
-        let silent = converged.silent.join(", ");
-        let text = format!("{silent}: no linearizable read within {BOUND:?} after all faults were repaired");
-        results.findings.push(finding("liveness", text));
-    }
+    record_recovery(&converged, console, &mut results);
     std::thread::sleep(LOAD_AFTER_REPAIR);
     nemesis.restart_exited();
     if let Err(error) = runtime.block_on(load.stop()) {
@@ -143,25 +131,7 @@ pub fn play(
         .map(|member| (names[*member].clone(), endpoints[*member].clone()))
         .collect();
     if converged.silent.is_empty() {
-        let versions = members.iter().map(|(_, endpoint)| version_of(runtime, endpoint));
-        results.versions.extend(versions);
-        results.versions.dedup();
-        console.say("final reads");
-        let unanswered = runtime.block_on(finals::read(
-            recorder,
-            &context.workloads,
-            &members,
-            finals::Extent::Everything,
-            &tls::dialer(),
-        ))?;
-        results
-            .findings
-            .extend(unanswered.into_iter().map(|text| finding("liveness", text)));
-        match runtime.block_on(replicas::compare(&members))? {
-            ReplicaVerdict::Equal { keys } => console.say(&format!("all members have the same {keys} keys")),
-            ReplicaVerdict::Different(text) => results.findings.push(finding("replicas", text)),
-            ReplicaVerdict::Undecided(text) => results.undecided.push(format!("replicas: {text}")),
-        }
+        check_final_state(context, runtime, &members, &mut results)?;
     }
     nemesis.restart_exited();
     let (cluster, told) = nemesis.finish();
@@ -171,6 +141,53 @@ pub fn play(
     results.skipped = told.skipped;
     results.done = told.done;
     Ok((cluster, results))
+}
+
+/// Records the recovery times after the repair, and a finding if a member has served no read.
+fn record_recovery(converged: &Converged, console: &Console, results: &mut PhaseResults) {
+    let text = |time: Option<Duration>| {
+        time.map_or("never".to_owned(), |time| format!("{:.1} s", time.as_secs_f64()))
+    };
+    let (leader, serving) = (text(converged.leader), text(converged.serving));
+    results.converged = format!(
+        "recovery after the repair: leader elected after {leader}, all members serving after {serving}"
+    );
+    console.say(&results.converged);
+    if !converged.silent.is_empty() {
+        let silent = converged.silent.join(", ");
+        let text = format!("{silent}: no linearizable read within {BOUND:?} after all faults were repaired");
+        results.findings.push(finding("liveness", text));
+    }
+}
+
+/// Records the versions, runs the final reads and compares the replicas. `members` has names and endpoints.
+fn check_final_state(
+    context: &RunContext<'_>,
+    runtime: &Handle,
+    members: &[(String, String)],
+    results: &mut PhaseResults,
+) -> Result<()> {
+    let console = &context.console;
+    let versions = members.iter().map(|(_, endpoint)| version_of(runtime, endpoint));
+    results.versions.extend(versions);
+    results.versions.dedup();
+    console.say("final reads");
+    let unanswered = runtime.block_on(finals::read(
+        &context.recorder,
+        &context.workloads,
+        members,
+        finals::Extent::Everything,
+        &tls::dialer(),
+    ))?;
+    results
+        .findings
+        .extend(unanswered.into_iter().map(|text| finding("liveness", text)));
+    match runtime.block_on(replicas::compare(members))? {
+        ReplicaVerdict::Equal { keys } => console.say(&format!("all members have the same {keys} keys")),
+        ReplicaVerdict::Different(text) => results.findings.push(finding("replicas", text)),
+        ReplicaVerdict::Undecided(text) => results.undecided.push(format!("replicas: {text}")),
+    }
+    Ok(())
 }
 
 /// Runs `schedule` in one part for each member, and a last one in which the cluster raises its feature level.

@@ -47,6 +47,13 @@ use watch::WatchHandler;
 /// Interval at which a member that stops checks whether its requests are complete.
 const IDLE_INTERVAL: Duration = Duration::from_millis(5);
 
+/// Creates a handler with clones of the parts before the semicolon.
+macro_rules! handler {
+    ($name:ident { $($part:ident),*; $($field:ident: $value:expr),* $(,)? }) => {
+        $name { $($part: $part.clone(),)* $($field: $value,)* }
+    };
+}
+
 /// The services of the client port.
 pub struct Services {
     pub(crate) node: Arc<NodeState>,
@@ -129,73 +136,28 @@ impl Services {
             audit_log,
         ));
 
-        // Creates a handler with clones of the parts before the semicolon.
-        macro_rules! handler {
-            ($name:ident { $($part:ident),*; $($field:ident: $value:expr),* $(,)? }) => {
-                $name { $($part: $part.clone(),)* $($field: $value,)* }
-            };
-        }
-        let kv = Arc::new(handler!(KvHandler {
-            responder, readiness, store, proposer, readers, token_keys;
-            index_lookups: IndexLookups::spawn(store.clone()),
-            value_bytes_max: config.value_bytes_max,
-            scan_lifetime: config.scan_lifetime,
-            scan_chunk_bytes: config.scan_chunk_bytes,
-        }));
-        let txn = Arc::new(handler!(TxnHandler {
-            responder, readiness, store, proposer, readers, kv;
-            counts: Arc::default(),
-            max_txn_ops: config.max_txn_ops,
-            value_bytes_max: config.value_bytes_max,
-            values_bytes_max: config.values_bytes_max,
-            scan_lifetime: config.scan_lifetime,
-        }));
-        let forwarder = Forwarder::new(responder.clone(), readiness.clone(), raft.clone(), dialer);
-        let gate = Arc::new(Gate::new(
-            responder.clone(),
-            readiness.clone(),
-            authorizer.clone(),
-            forwarder,
-            Outcomes::new(responder.clone(), raft.clone(), txn.clone()),
-        ));
+        let parts = HandlerParts {
+            config,
+            node,
+            tasks,
+            proposer: &proposer,
+            readers: &readers,
+        };
+        let kv = parts.kv();
+        let txn = parts.txn(&kv);
+        let gate = parts.gate(&authorizer, &txn, dialer);
         let watches = Arc::new(handler!(WatchHandler {
             responder, readiness, store, watch_hub, gate;
             slow_streams: Default::default(),
             progress_interval: config.watch_progress_interval,
         }));
-        let leases = Arc::new(LeaseHandler::new(
-            responder.clone(),
-            readiness.clone(),
-            store.clone(),
-            proposer.clone(),
-            readers.clone(),
-            tasks.lessor.clone(),
-            &accountant,
-        ));
+        let leases = parts.leases(&accountant);
         let Tasks {
-            gc,
-            scrubber,
-            compactor,
-            certificates,
             member_changes: changes,
             auto_membership,
             ..
         } = tasks;
-        let maintenance = handler!(MaintenanceHandler {
-            responder, readiness, store, raft, proposer, readers, gate, accountant, gc, scrubber, compactor,
-            certificates;
-            hasher: handler!(Hasher { responder, readiness, store; }),
-            running_check: Arc::default(),
-            version: version.into(),
-            value_bytes_max: config.value_bytes_max,
-            started: Instant::now(),
-        });
-        let transfers = Transfers::new(
-            responder.clone(),
-            store.clone(),
-            raft.clone(),
-            write_controller.clone(),
-        );
+        let maintenance = parts.maintenance(version, &gate, &accountant);
         let scheme = |has_tls| if has_tls { "https" } else { "http" };
         Self {
             node: node.clone(),
@@ -203,10 +165,7 @@ impl Services {
                 responder, readiness, store, proposer, token_keys, authorizer;
                 passwords: Passwords::new(&node.name, store.executor()),
             }),
-            backups: handler!(BackupHandler {
-                responder, readiness, store, proposer, readers;
-                transfers: Arc::new(transfers),
-            }),
+            backups: parts.backups(),
             locks: Arc::new(handler!(LockHandler {
                 responder, gate, txn, leases, watches;
                 new_waiters: Default::default(),
@@ -229,5 +188,158 @@ impl Services {
             forwarded_calls: tokio::sync::watch::Sender::new(()),
             accountant,
         }
+    }
+}
+
+/// The parts from which [`Services::new`] creates the larger handlers.
+#[derive(Clone, Copy)]
+struct HandlerParts<'a> {
+    config: &'a Config,
+    node: &'a NodeState,
+    tasks: &'a Tasks,
+    proposer: &'a Arc<Proposer>,
+    readers: &'a Arc<Readers>,
+}
+
+impl HandlerParts<'_> {
+    fn kv(self) -> Arc<KvHandler> {
+        let Self {
+            config,
+            proposer,
+            readers,
+            ..
+        } = self;
+        let NodeState {
+            responder,
+            readiness,
+            store,
+            token_keys,
+            ..
+        } = self.node;
+        Arc::new(handler!(KvHandler {
+            responder, readiness, store, proposer, readers, token_keys;
+            index_lookups: IndexLookups::spawn(store.clone()),
+            value_bytes_max: config.value_bytes_max,
+            scan_lifetime: config.scan_lifetime,
+            scan_chunk_bytes: config.scan_chunk_bytes,
+        }))
+    }
+
+    fn txn(self, kv: &Arc<KvHandler>) -> Arc<TxnHandler> {
+        let Self {
+            config,
+            proposer,
+            readers,
+            ..
+        } = self;
+        let NodeState {
+            responder,
+            readiness,
+            store,
+            ..
+        } = self.node;
+        Arc::new(handler!(TxnHandler {
+            responder, readiness, store, proposer, readers, kv;
+            counts: Arc::default(),
+            max_txn_ops: config.max_txn_ops,
+            value_bytes_max: config.value_bytes_max,
+            values_bytes_max: config.values_bytes_max,
+            scan_lifetime: config.scan_lifetime,
+        }))
+    }
+
+    fn gate(self, authorizer: &Arc<Authorizer>, txn: &Arc<TxnHandler>, dialer: Dialer) -> Arc<Gate> {
+        let NodeState {
+            responder,
+            readiness,
+            raft,
+            ..
+        } = self.node;
+        let forwarder = Forwarder::new(responder.clone(), readiness.clone(), raft.clone(), dialer);
+        Arc::new(Gate::new(
+            responder.clone(),
+            readiness.clone(),
+            authorizer.clone(),
+            forwarder,
+            Outcomes::new(responder.clone(), raft.clone(), txn.clone()),
+        ))
+    }
+
+    fn backups(self) -> BackupHandler {
+        let Self {
+            proposer, readers, ..
+        } = self;
+        let NodeState {
+            responder,
+            readiness,
+            store,
+            raft,
+            ..
+        } = self.node;
+        let transfers = Transfers::new(
+            responder.clone(),
+            store.clone(),
+            raft.clone(),
+            self.tasks.gc.write_controller().clone(),
+        );
+        handler!(BackupHandler {
+            responder, readiness, store, proposer, readers;
+            transfers: Arc::new(transfers),
+        })
+    }
+
+    fn leases(self, accountant: &Arc<Accountant>) -> Arc<LeaseHandler> {
+        let NodeState {
+            responder,
+            readiness,
+            store,
+            ..
+        } = self.node;
+        Arc::new(LeaseHandler::new(
+            responder.clone(),
+            readiness.clone(),
+            store.clone(),
+            self.proposer.clone(),
+            self.readers.clone(),
+            self.tasks.lessor.clone(),
+            accountant,
+        ))
+    }
+
+    fn maintenance(
+        self,
+        version: &str,
+        gate: &Arc<Gate>,
+        accountant: &Arc<Accountant>,
+    ) -> MaintenanceHandler {
+        let Self {
+            config,
+            proposer,
+            readers,
+            ..
+        } = self;
+        let NodeState {
+            responder,
+            readiness,
+            store,
+            raft,
+            ..
+        } = self.node;
+        let Tasks {
+            gc,
+            scrubber,
+            compactor,
+            certificates,
+            ..
+        } = self.tasks;
+        handler!(MaintenanceHandler {
+            responder, readiness, store, raft, proposer, readers, gate, accountant, gc, scrubber, compactor,
+            certificates;
+            hasher: handler!(Hasher { responder, readiness, store; }),
+            running_check: Arc::default(),
+            version: version.into(),
+            value_bytes_max: config.value_bytes_max,
+            started: Instant::now(),
+        })
     }
 }

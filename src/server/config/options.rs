@@ -24,6 +24,10 @@ pub(super) const LOG_LEVEL: &str = "info,openraft=error";
 // also computes the fields that are no options. The doc comments of all other fields are the help texts.
 /// The configuration of one node.
 #[derive(Debug, Clone, PartialEq, Args)]
+#[allow(
+    rustdoc::broken_intra_doc_links,
+    reason = "help texts contain the address [::]"
+)]
 pub struct Config {
     /// Name of this node, unique in the cluster
     #[arg(long, required = false, value_parser = parse_name)]

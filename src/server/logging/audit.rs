@@ -144,7 +144,7 @@ impl AuditLog {
         *written < SOURCE_BYTES_MAX
     }
 
-    /// Waits until the queued lines are written, for at most [`FLUSH_WAIT`].
+    /// Waits until the queued lines are written, for at most `FLUSH_WAIT`.
     pub async fn flush(&self) {
         let started = Instant::now();
         while self.backlog.lock().bytes > 0 && started.elapsed() < FLUSH_WAIT {

@@ -183,7 +183,7 @@ pub fn print(text: &str) {
     }
 }
 
-/// Writes the queued lines, for at most [`FLUSH_WAIT`]. Later lines are lost.
+/// Writes the queued lines, for at most `FLUSH_WAIT`. Later lines are lost.
 pub fn flush() {
     // Other callers wait, too, because they may end the process.
     let mut writer = WRITER.lock();

@@ -15,7 +15,7 @@ use nezha_store::Store;
 use nezha_store::data_dir::Identity;
 
 use crate::config::Config;
-use crate::watch::Hub;
+use crate::watch::WatchHub;
 
 pub use readiness::{REVISION_WAIT, Readiness};
 pub use responder::{LeaderInfo, Responder};
@@ -33,7 +33,7 @@ pub struct NodeState {
     /// Log, values and index.
     pub store: Arc<Store>,
     /// Receives the changes from apply.
-    pub watch_hub: Arc<Hub>,
+    pub watch_hub: Arc<WatchHub>,
     /// Creates headers and errors.
     pub responder: Arc<Responder>,
     /// Decides whether a call may be served now.
@@ -48,7 +48,7 @@ impl NodeState {
         identity: &Identity,
         raft: RaftHandle,
         store: Arc<Store>,
-        watch_hub: Arc<Hub>,
+        watch_hub: Arc<WatchHub>,
     ) -> Self {
         let (name, node_id) = (config.name.clone(), identity.node_id);
         let responder = Arc::new(Responder {

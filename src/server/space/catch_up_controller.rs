@@ -59,9 +59,9 @@ impl CatchUpController {
         }
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
         let uncommitted = index(inputs.last).saturating_sub(index(inputs.committed));
-        let commits = self.committed_at.is_some_and(|at| inputs.now - at < IDLE);
+        let is_committing = self.committed_at.is_some_and(|at| inputs.now - at < IDLE);
         let only_reads = uncommitted == 0 && inputs.waiting_gets > 0;
-        if inputs.urgent || !(commits || only_reads) {
+        if inputs.urgent || !(is_committing || only_reads) {
             self.requests = None;
             UNBOUNDED
         } else {

@@ -38,7 +38,7 @@ type Watchers = BTreeMap<WatcherId, BTreeSet<WatchId>>;
 type Subscriptions = RangeIndex<Watchers>;
 
 /// Connects apply with the watchers of one member.
-pub struct Hub {
+pub struct WatchHub {
     pub(super) store: Arc<Store>,
     /// Receives the events of a revision before it is published.
     pub(super) cache: Arc<RwLock<EventCache>>,
@@ -142,7 +142,7 @@ fn notify(
     }
 }
 
-impl Hub {
+impl WatchHub {
     /// Creates the hub of `store`. `cache_bytes` limits the memory of recent events.
     pub fn new(store: Arc<Store>, cache_bytes: u64) -> Self {
         Self::with_limits(store, cache_bytes, CHANGE_INDEX_BYTES_MAX)
@@ -173,7 +173,7 @@ impl Hub {
     }
 }
 
-impl Applier for Hub {
+impl Applier for WatchHub {
     fn apply(&self, entries: Vec<Entry>, context: ApplyContext<'_>) -> Result<Vec<ApplyResult>, IndexError> {
         self.apply_and_publish(context, |context| self.store.apply(entries, context))
     }
@@ -203,7 +203,7 @@ impl Applier for Hub {
     }
 }
 
-impl Hub {
+impl WatchHub {
     fn apply_and_publish(
         &self,
         context: ApplyContext<'_>,

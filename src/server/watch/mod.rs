@@ -1,7 +1,7 @@
 //! Watches: reports each change of a key once and in order. Every member serves them from the entries that it
 //! applies itself.
 //!
-//! Apply publishes its changes to the [`Hub`]. The hub keeps the recent events in a cache, and notifies each
+//! Apply publishes its changes to the [`WatchHub`]. It keeps the recent events in a cache, and notifies each
 //! idle watch of the revision of its next event. A [`Watcher`] reads from there at the speed of its client:
 //! from the cache, or else from the history. No watch has a queue of events, so a slow client cannot overflow
 //! one (I12, I16).
@@ -25,7 +25,7 @@ mod tests;
 mod watcher;
 
 pub use event::{EncodedEvent, EventReader, ReadError};
-pub use hub::Hub;
+pub use hub::WatchHub;
 pub use range_index::KeyRange;
 pub use selection::Watch;
 pub use watcher::{Update, Watcher};

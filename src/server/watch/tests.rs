@@ -36,7 +36,7 @@ const UNLIMITED: u64 = 1 << 40;
 struct Fixture {
     store: Arc<Store>,
     writer: Writer,
-    hub: Arc<Hub>,
+    hub: Arc<WatchHub>,
     keys: BTreeMap<Bytes, KeyValue>,
     events: Vec<Event>,
 }
@@ -88,7 +88,7 @@ impl Fixture {
         store.log().save_vote(vote, Box::new(|_| {})).unwrap();
         let store = Arc::new(store);
         let mut fixture = Self {
-            hub: Arc::new(Hub::new(store.clone(), cache_bytes)),
+            hub: Arc::new(WatchHub::new(store.clone(), cache_bytes)),
             store,
             writer,
             keys: BTreeMap::new(),
@@ -99,7 +99,7 @@ impl Fixture {
     }
 
     fn limit_hub(&mut self, cache_bytes: u64, change_index_bytes: usize) {
-        self.hub = Arc::new(Hub::with_limits(
+        self.hub = Arc::new(WatchHub::with_limits(
             self.store.clone(),
             cache_bytes,
             change_index_bytes,
@@ -480,7 +480,7 @@ async fn a_watch_can_start_at_the_compacted_revision_but_not_before_it() {
     client.catch_up(&fixture).await;
     assert_eq!(client.compacted(), [None, Some(3), None]);
     let mut uncached = Fixture {
-        hub: Arc::new(Hub::new(fixture.store.clone(), 0)),
+        hub: Arc::new(WatchHub::new(fixture.store.clone(), 0)),
         ..fixture
     };
     uncached.gc();

@@ -11,7 +11,7 @@ use tokio::task::consume_budget;
 use super::WatchId;
 use super::event::{EventReader, ReadError, WatchReaders};
 use super::history::{EVENTS_MAX, Page, PageRequest};
-use super::hub::{Hub, Notification, WatcherId};
+use super::hub::{Notification, WatchHub, WatcherId};
 use super::selection::{Selection, Watch};
 use crate::metrics::{WATCH_STREAMS, WATCHES};
 
@@ -59,7 +59,7 @@ struct Round {
 /// Any number of watches, which one task reads in rounds. In each round, a watch reads the cache up to the
 /// published revision, or one page of the history. Idle watches cost a round nothing.
 pub struct Watcher {
-    hub: Arc<Hub>,
+    hub: Arc<WatchHub>,
     id: WatcherId,
     changed: Arc<Notify>,
     value_readers: Arc<WatchReaders>,
@@ -76,7 +76,7 @@ pub struct Watcher {
 impl Watcher {
     /// Creates a watcher without watches. The hub wakes the watchers of a `group` one after another, and
     /// limits their share of the threads.
-    pub async fn new(hub: Arc<Hub>, group: u64) -> Self {
+    pub async fn new(hub: Arc<WatchHub>, group: u64) -> Self {
         WATCH_STREAMS.inc();
         let changed = Arc::<Notify>::default();
         let watcher = Self {

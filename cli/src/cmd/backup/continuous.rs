@@ -216,6 +216,14 @@ async fn record(member: &MemberConnection, chain: &str, log_index: u64, times: O
     }
 }
 
+/// The files for a restore to the end of the chain, at the last listing.
+#[derive(Clone, Copy)]
+struct ListedFiles {
+    first_index: u64,
+    last_index: u64,
+    bytes: u64,
+}
+
 /// The state that both loops share.
 struct Chain<'a> {
     context: &'a Context,
@@ -234,8 +242,7 @@ struct Chain<'a> {
     /// [`Header::running_ms`] at an instant.
     running: (u64, Instant),
     jumps: RefCell<Jumps>,
-    /// First and last log index, and the length, of the files for a restore to the end at the last listing.
-    listed: Cell<Option<(u64, u64, u64)>>,
+    listed: Cell<Option<ListedFiles>>,
     copying_snapshot: Mutex<()>,
     last_hash: RefCell<Option<IndexHash>>,
 }
@@ -448,17 +455,18 @@ impl Chain<'_> {
         let found = span.and_then(|span| {
             let snapshot = *span.snapshots.last()?;
             let (first, last) = (snapshot.end().index, span.last().end().index);
-            let listed = |last| (first, last, snapshot.bytes + span.bytes(first + 1..=last));
+            let bytes_up_to = |last| snapshot.bytes + span.bytes(first + 1..=last);
             // A file that has changed its length is corrupt.
-            if self
-                .listed
-                .get()
-                .is_some_and(|old| old.0 == first && old != listed(old.1))
-                || snapshot.bytes == 0
-            {
+            let differs =
+                |old: ListedFiles| old.first_index == first && old.bytes != bytes_up_to(old.last_index);
+            if self.listed.get().is_some_and(differs) || snapshot.bytes == 0 {
                 return None;
             }
-            self.listed.set(Some(listed(last)));
+            self.listed.set(Some(ListedFiles {
+                first_index: first,
+                last_index: last,
+                bytes: bytes_up_to(last),
+            }));
             Some((span.start().index, (*snapshot.end(), snapshot.bytes)))
         });
         self.snapshot_index.set(found.map_or(u64::MAX, |found| found.0));

@@ -320,7 +320,7 @@ impl IsolatedCluster {
         Ok(())
     }
 
-    /// Stops a member gracefully, as [`Node::terminate`].
+    /// Stops a member gracefully, as `Node::terminate`.
     pub fn terminate(&mut self, i: usize) -> Result<Option<i32>> {
         let member = self.member_mut(i)?;
         let code = member.node.terminate();

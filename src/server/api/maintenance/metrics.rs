@@ -212,29 +212,10 @@ impl MaintenanceHandler {
     fn store_metrics(&self, to: &mut NodeMetrics) -> Result<(), StoreError> {
         let store = &self.store;
         let index = store.index();
-        let (state, cache) = (index.state(), index.cache_stats());
+        let state = index.state();
         let (disk_bytes, disk) = (store.disk_bytes()?, store.disk_space()?);
         let reserve_bytes = self.gc.write_controller().disk().reserve_bytes;
-        let backups = store.backups();
-        let times = [
-            ("continuous", backups.continuous_ms),
-            ("single", backups.single_ms),
-        ];
-        let times = times.into_iter().filter(|(_, time_ms)| *time_ms > 0);
-        to.gauges(
-            "nezha_backup_timestamp_seconds",
-            "Newest time that a backup can restore.",
-            "kind",
-            &Vec::from_iter(times.map(|(kind, time_ms)| (kind, time_ms as f64 / 1000.0))),
-        );
-        to.gauge(
-            "nezha_backup_oldest_timestamp_seconds",
-            "Oldest time that a running continuous backup can restore without a gap. 0: unknown.",
-            backups
-                .oldest_restorable_ms(store.executor().clock_ms())
-                .unwrap_or(0)
-                / 1000,
-        );
+        self.backup_metrics(to);
         to.gauge(
             "nezha_alarms",
             "Number of alarms that clients have activated.",
@@ -266,6 +247,37 @@ impl MaintenanceHandler {
             "Size of the data directory at which puts fail: used and free space, without the reserve for gc.",
             disk_bytes + disk.free.saturating_sub(reserve_bytes),
         );
+        self.index_cache_metrics(to);
+        self.integrity_metrics(to);
+        Ok(())
+    }
+
+    fn backup_metrics(&self, to: &mut NodeMetrics) {
+        let store = &self.store;
+        let backups = store.backups();
+        let times = [
+            ("continuous", backups.continuous_ms),
+            ("single", backups.single_ms),
+        ];
+        let times = times.into_iter().filter(|(_, time_ms)| *time_ms > 0);
+        to.gauges(
+            "nezha_backup_timestamp_seconds",
+            "Newest time that a backup can restore.",
+            "kind",
+            &Vec::from_iter(times.map(|(kind, time_ms)| (kind, time_ms as f64 / 1000.0))),
+        );
+        to.gauge(
+            "nezha_backup_oldest_timestamp_seconds",
+            "Oldest time that a running continuous backup can restore without a gap. 0: unknown.",
+            backups
+                .oldest_restorable_ms(store.executor().clock_ms())
+                .unwrap_or(0)
+                / 1000,
+        );
+    }
+
+    fn index_cache_metrics(&self, to: &mut NodeMetrics) {
+        let cache = self.store.index().cache_stats();
         to.gauge(
             "nezha_index_cache_bytes",
             "Size of the index cache.",
@@ -286,6 +298,11 @@ impl MaintenanceHandler {
             "Number of lookups of index blocks that were not in the cache.",
             cache.misses,
         );
+    }
+
+    /// Adds the metrics of corrupt files, scrubs and the comparison of replicas.
+    fn integrity_metrics(&self, to: &mut NodeMetrics) {
+        let store = &self.store;
         to.gauge(
             "nezha_corrupt_files",
             "Number of files with corrupt records.",
@@ -322,7 +339,6 @@ impl MaintenanceHandler {
             "Whether the keys of this member differ from those of the majority.",
             store.is_minority(),
         );
-        Ok(())
     }
 }
 

@@ -21,7 +21,7 @@ use crate::memory::{Limit, Slot};
 use crate::metrics::{PROPOSALS_FAILED, PROPOSALS_PENDING};
 use crate::node_state::Responder;
 use crate::space::{WriteController, WriteStallCause};
-use crate::watch::Hub;
+use crate::watch::WatchHub;
 use key_holds::KeyHolds;
 
 /// Added to the size of each proposal, in bytes.
@@ -38,7 +38,7 @@ pub struct Proposer {
     raft: RaftHandle,
     write_controller: Arc<WriteController>,
     #[cfg_attr(not(feature = "testing"), expect(dead_code, reason = "for a planted bug"))]
-    watch_hub: Arc<Hub>,
+    watch_hub: Arc<WatchHub>,
     /// Maximum wait for disk space, or for earlier proposals.
     admission_timeout: Duration,
     values_bytes_max: u64,
@@ -64,7 +64,7 @@ impl Proposer {
         store: Arc<Store>,
         raft: RaftHandle,
         write_controller: Arc<WriteController>,
-        watch_hub: Arc<Hub>,
+        watch_hub: Arc<WatchHub>,
     ) -> Self {
         Self {
             responder,

@@ -49,7 +49,7 @@ const ITEMS_PER_SLOT: usize = 512;
 /// Lists up to this size are never refused, and ranges up to this size are not read in advance, in bytes.
 const SMALL_BYTES: u64 = 256 << 10;
 
-/// Serves the transactions of this member. The caller has routed them by their [`access`].
+/// Serves the transactions of this member. The caller has routed them to it.
 pub struct TxnHandler {
     pub(super) responder: Arc<Responder>,
     pub(super) readiness: Arc<Readiness>,
@@ -58,7 +58,7 @@ pub struct TxnHandler {
     pub(super) readers: Arc<Readers>,
     pub(super) kv: Arc<KvHandler>,
     pub(super) counts: Arc<CountCache>,
-    /// See [`Config`].
+    /// See [`crate::config::Config`].
     pub(super) max_txn_ops: usize,
     pub(super) value_bytes_max: u64,
     pub(super) values_bytes_max: u64,

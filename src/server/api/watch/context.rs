@@ -14,7 +14,7 @@ use crate::gate::call_context::CallContext;
 use crate::memory::{Account, Permit, Purpose};
 use crate::node_state::{Readiness, Responder};
 use crate::platform::Mutex;
-use crate::watch::{Hub, Watcher};
+use crate::watch::{WatchHub, Watcher};
 
 /// Events from the cache count for a stream if it needs longer to send them, because the cache may drop them.
 const SLOW_AFTER: Duration = Duration::from_secs(1);
@@ -24,7 +24,7 @@ const WATCHER_BYTES: u64 = 4 << 10;
 
 /// Serves watches.
 pub struct WatchHandler {
-    pub(crate) watch_hub: Arc<Hub>,
+    pub(crate) watch_hub: Arc<WatchHub>,
     pub(crate) responder: Arc<Responder>,
     pub(crate) readiness: Arc<Readiness>,
     pub(crate) store: Arc<Store>,

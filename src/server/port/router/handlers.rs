@@ -51,7 +51,28 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
         services: services.clone(),
         handlers: HashMap::new(),
     };
-    // The gate runs these methods on this member, or forwards them.
+    add_unary_methods(&mut all);
+    add_kv_methods(&mut all);
+    add_stream_methods(&mut all);
+    add_lock_methods(&mut all);
+    all.add(&methods::ALARM, |services, call| {
+        call.unary(|request, call| alarm(services, request, call))
+    });
+    let standard = standard_services(services);
+    all.add(&methods::STANDARD, move |services, call| {
+        call.serve(|request| {
+            let response = serve_standard(services, standard.clone(), request);
+            Box::pin(async { Ok(response.await.unwrap_or_else(error_response)) })
+        })
+    });
+
+    let is_served = |row: &&MethodRules| all.handlers.contains_key(row.paths[0]);
+    assert!(methods::ROWS.iter().all(is_served), "each method needs a handler");
+    all.handlers
+}
+
+/// Adds the methods that the gate runs on this member, or forwards.
+fn add_unary_methods(all: &mut Registry) {
     macro_rules! unary {
         ($($method:ident => $service:ident.$handler:ident,)*) => {$(
             all.add_unary(&methods::$method, |services, request, call| async move {
@@ -125,6 +146,10 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
         HASH_KV => etcd_maintenance.hash_kv,
         MOVE_LEADER => etcd_maintenance.move_leader,
     }
+}
+
+/// Adds the key-value methods that do not fit the table of [`add_unary_methods`].
+fn add_kv_methods(all: &mut Registry) {
     all.add_unary(&methods::PREPARE, |services, request, call| async move {
         services.kv.prepare(&services.gate.outcomes, request, call).await
     });
@@ -167,16 +192,15 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
     all.add(&methods::COMPACT, |services, call| {
         call.unary(|request, call| compact(services, request, call))
     });
-    all.add(&methods::ALARM, |services, call| {
-        call.unary(|request, call| alarm(services, request, call))
-    });
-
     all.add(&methods::SCAN, |services, call| {
         call.unary(|request, call| async move {
             let handler = |request, call| services.kv.scan(request, call).map_ok(TxnReply::<()>::Streamed);
             read(&services.gate, &methods::SCAN, request, call, handler).await
         })
     });
+}
+
+fn add_stream_methods(all: &mut Registry) {
     all.add(&methods::SNAPSHOT, |services, call| {
         call.unary(|request, call| async move {
             let backups = &services.backups;
@@ -199,7 +223,20 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
             services.watches.clone().watch(requests, call)
         })
     });
+    all.add(&methods::PIPELINE, |services, call| {
+        call.encoded_streaming(|requests, call, permits| {
+            std::future::ready(pipeline::serve(
+                services.gate.clone(),
+                services.kv.clone(),
+                requests,
+                call,
+                permits,
+            ))
+        })
+    });
+}
 
+fn add_lock_methods(all: &mut Registry) {
     all.add_lock(&methods::LOCK, LockCall::lock);
     all.add_lock(&methods::UNLOCK, LockCall::unlock);
     all.add_lock(&methods::CAMPAIGN, LockCall::campaign);
@@ -215,29 +252,6 @@ pub(super) fn handlers(services: &Arc<Services>) -> HashMap<&'static str, Arc<Ha
             read(&services.gate, &methods::OBSERVE, request, call, handler).await
         })
     });
-
-    all.add(&methods::PIPELINE, |services, call| {
-        call.encoded_streaming(|requests, call, permits| {
-            std::future::ready(pipeline::serve(
-                services.gate.clone(),
-                services.kv.clone(),
-                requests,
-                call,
-                permits,
-            ))
-        })
-    });
-    let standard = standard_services(services);
-    all.add(&methods::STANDARD, move |services, call| {
-        call.serve(|request| {
-            let response = serve_standard(services, standard.clone(), request);
-            Box::pin(async { Ok(response.await.unwrap_or_else(error_response)) })
-        })
-    });
-
-    let is_served = |row: &&MethodRules| all.handlers.contains_key(row.paths[0]);
-    assert!(methods::ROWS.iter().all(is_served), "each method needs a handler");
-    all.handlers
 }
 
 type Serve = Box<dyn Fn(Arc<Services>, GrpcCall) -> ResponseFuture + Send + Sync>;

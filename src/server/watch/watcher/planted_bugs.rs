@@ -5,7 +5,7 @@ use nezha_store::index::{IndexEntry, ValueLocation};
 use nezha_vlog::Command;
 
 use crate::watch::event::EventFiles;
-use crate::watch::{Hub, Watcher};
+use crate::watch::{WatchHub, Watcher};
 
 impl Watcher {
     /// `slow-watch-loses-event`: each watch skips its first revision in a page, unless it is still at its
@@ -24,7 +24,7 @@ impl Watcher {
     }
 }
 
-impl Hub {
+impl WatchHub {
     /// `event-before-commit`: publishes a plain put that follows the last applied entry. The event is correct
     /// if the put is committed.
     pub(crate) fn publish_early(&self, command: &Command) {
