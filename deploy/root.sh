@@ -32,7 +32,8 @@ if grep "not found" <<<"$loaded" >&2; then
 fi
 # Lines of libraries: `libc.so.6 => /lib/x86_64-linux-gnu/libc.so.6 (0x...)`. Line of the loader:
 # `/lib64/ld-linux-x86-64.so.2 (0x...)`.
-for library in $(awk '$2 == "=>" { print $3 } $1 ~ /^\// && NF == 2 { print $1 }' <<<"$loaded" | grep -v /lib/nezha/ | sort -u); do
+mapfile -t libraries < <(awk '$2 == "=>" { print $3 } $1 ~ /^\// && NF == 2 { print $1 }' <<<"$loaded" | grep -v /lib/nezha/ | sort -u)
+for library in "${libraries[@]}"; do
     install -D -m 0755 "$(readlink -f "$library")" "$root/$library"
 done
 # Under this name, kvd takes the flags of etcd.

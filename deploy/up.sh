@@ -40,6 +40,7 @@ if [ "${1:-}" = --restore ]; then
 else
     if [[ $backup = /* && $(uname -s) != Linux ]]; then
         # Docker Desktop lets each user of a container write to a shared folder.
+        # shellcheck disable=SC2174 # Only the folder of the backup must be private, not its parents.
         mkdir -p -m 0700 "$backup"
     elif [[ $backup = /* ]]; then
         [ -e "$backup" ] || install -d -m 0700 -o 65532 "$backup" || true

@@ -25,11 +25,11 @@ class Need:
         with self.probing:
             return self.run_probe()
 
-    @functools.cache
+    @functools.cache  # noqa: B019 (each Need lives as long as the process, so the cache leaks nothing)
     def run_probe(self):
         with tempfile.TemporaryDirectory() as directory:
             command = ["bash", "-euo", "pipefail", "-c", f"exec 2>&1; tmp=$1\n{self.probe}", "probe", directory]
-            done = subprocess.run(command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True)
+            done = subprocess.run(command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True, check=False)
         if done.returncode == 0:
             return None
         # Indented lines continue a message.
@@ -85,6 +85,9 @@ SYSTEMD = Need(
     tests/e2e/deploy/machines.sh probe""",
 )
 ACTIONLINT = Need("conda, which installs actionlint", "target/actionlint/bin/actionlint -version")
+CARGO_DENY = Need("conda, which installs cargo-deny", "target/cargo-deny/bin/cargo-deny --version")
+RUFF = Need("conda, which installs ruff", "target/ruff/bin/ruff --version")
+SHELLCHECK = Need("conda, which installs shellcheck", "target/shellcheck/bin/shellcheck --version")
 GRPCURL = Need("grpcurl, or conda, which installs it", "PATH=target/grpcurl/bin:$PATH grpcurl -version")
 GRPC_PYTHON = Need("grpcio-tools and grpcio-status from PyPI", "target/grpc-python/bin/python -c 'import grpc, grpc_status, grpc_tools'")
 GRPC_PLUGINS = Need(
@@ -124,34 +127,3 @@ NODE = Need(
     tests/isolate.sh iptables --table nat --list
     awk 'NR == 1 { print; exit $2 < 12 * 2 ^ 20 }' /proc/meminfo""",
 )
-
-# The folders with Rust tests that have requirements, and the calls that show each requirement.
-RUST_FOLDERS = ["tests/process", "jepsen/src/cluster", "proto/transport/src"]
-RUST_CALLS = {
-    NAMESPACES: r"\bNetwork::new\(",
-    MOUNTS: r"\b(Loop|Tiny)Disk::new\(",
-    TRACING: r"\bTracer::\w+\(",
-    SEAWEEDFS: r"\bSeaweedFs::new\(",
-    OPENSSL: r"\bopenssl\(",
-}
-
-
-def needs_of_rust_modules(folder):
-    """Returns the requirements of the Rust modules below a folder, by their names.
-
-    A module has the requirements of its calls, and those of the modules that it uses. New tests therefore need no list.
-    """
-    folders = [ROOT / name for name in RUST_FOLDERS if (ROOT / name).is_relative_to(folder)]
-    files = [file for each in folders for file in each.rglob("*.rs")]
-    files = [file for file in files if file.parent.name != "harness"]
-    sources = {}
-    for file in files:
-        module = file.parent.name if file.stem in ("mod", "tests") else file.stem
-        sources[module] = sources.get(module, "") + file.read_text()
-
-    def needs(module, seen):
-        used = (set(re.findall(r"\bcrate::(?!harness)\w+::(\w+)", sources[module])) & sources.keys()) - seen
-        own = {need for need, call in RUST_CALLS.items() if re.search(call, sources[module])}
-        return own.union(*(needs(other, seen | used) for other in used))
-
-    return {module: needs(module, {module}) for module in sources}

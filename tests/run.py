@@ -42,7 +42,8 @@ FAILURE_LINES = 40
 # cluster or data.
 USER_SETTINGS = re.compile(r"(KVD|KVCTL|ETCD|ETCDCTL|PATRONI|COMPOSE|AWS)_.*|NEZHA_BACKUP.*|VOLUMES|KUBECONFIG|MAKEFLAGS")
 
-# `verdict` is "passed", "FAILED" or "not run". `unmet` has the requirements that this machine does not meet.
+# `verdict` is "passed", "FAILED", "not run", or "left out" for a long test that the seed has not drawn.
+# `unmet` has the requirements that this machine does not meet.
 Result = collections.namedtuple("Result", "section name verdict seconds cpu_seconds output unmet", defaults=(0, 0, "", ()))
 
 
@@ -107,6 +108,8 @@ class Queue:
 
     def execute(self, section, task):
         """Returns the result of a task, and the tasks that it has found."""
+        if task.is_left_out:
+            return Result(section, task.name, "left out", output=f"NEZHA_PICK_SEED={SEED} leaves out {task.name}\n"), []
         unmet = [need for need in task.needs if need.problem()]
         if unmet or self.is_stopping or any(self.results[name].verdict != "passed" for name in task.after):
             return Result(section, task.name, "not run", unmet=unmet), []
@@ -131,7 +134,7 @@ class Queue:
             output = f"$ {task.command}\n{log.read()}" + (f"exit code {code} after {time.monotonic() - began:.0f} s; the limit is {TIMEOUT} s\n" if code else "")
         try:
             found = code == 0 and task.check(output) or []
-        except Exception:
+        except Exception:  # noqa: BLE001 (any error of a check fails only its task)
             code, output = 1, output + traceback.format_exc()
         verdict = "FAILED" if code else "passed"
         return Result(section, task.name, verdict, time.monotonic() - began, usage.ru_utime + usage.ru_stime, output), found
@@ -155,7 +158,7 @@ def kill(group, number=signal.SIGKILL):
 
 
 def output_of(command):
-    return subprocess.run(command, shell=True, cwd=ROOT, capture_output=True, text=True, errors="replace").stdout
+    return subprocess.run(command, shell=True, cwd=ROOT, capture_output=True, text=True, errors="replace", check=False).stdout
 
 
 @contextlib.contextmanager
@@ -176,7 +179,7 @@ def removing_images():
 def summarize(results):
     if any(result.verdict == "FAILED" for result in results):
         return "FAILED"
-    verdicts = {result.verdict for result in results}
+    verdicts = {result.verdict for result in results} - {"left out"}
     return "passed in part" if len(verdicts) > 1 else verdicts.pop() if verdicts else "not run"
 
 
@@ -185,7 +188,7 @@ def run_jobs(jobs):
     installs = " ".join(SECTIONS[job.section].installs for job in jobs).split()
     for group in dict.fromkeys(installs):
         # The probes report what is still missing.
-        subprocess.run([ROOT / "deploy/setup/deps.sh", group])
+        subprocess.run([ROOT / "deploy/setup/deps.sh", group], check=False)
     queue = Queue(jobs)
     with removing_images() if any(DOCKER in task.needs for _, task in queue.waiting) else contextlib.nullcontext():
         results = queue.run()
@@ -198,7 +201,7 @@ def run_jobs(jobs):
             print(f"\n=== FAILED: {result.name} (section {result.section}, logs in {LOGS})", *result.output.splitlines()[-FAILURE_LINES:], sep="\n")
     print(f"\n{'section':<12}{'tasks':>6}{'seconds':>9}{'CPU':>6}")
     for section in SECTIONS:
-        if own := [result for result in results if result.section == section]:
+        if own := [result for result in results if result.section == section and result.verdict != "left out"]:
             seconds, cpu_seconds = sum(result.seconds for result in own), sum(result.cpu_seconds for result in own)
             print(f"{section:<12}{len(own):>6}{seconds:>9.0f}{cpu_seconds:>6.0f}  {summarize(own)}")
     for need in dict.fromkeys(need for result in results for need in result.unmet):
@@ -262,7 +265,7 @@ def parse():
 
 
 def main():
-    if sys.version_info < (3, 11):
+    if sys.version_info < (3, 11):  # noqa: UP036 (the message is for users of an older Python)
         return f"the tests need Python 3.11 or newer, and python3 is {sys.version.split()[0]}"
     options, jobs = parse()
     if options.list:
@@ -285,7 +288,10 @@ def main():
         verdicts = collections.Counter(result.verdict for result in (run_all(jobs, options.strict) if options.all else run_jobs(jobs)))
     except KeyboardInterrupt:
         return "interrupted"
-    print(f"\n{verdicts['passed']} passed, {verdicts['FAILED']} failed, {verdicts['not run']} skipped")
+    summary = f"{verdicts['passed']} passed, {verdicts['FAILED']} failed, {verdicts['not run']} skipped"
+    if verdicts["left out"]:
+        summary += f", {verdicts['left out']} left out (long tests; `make test-all` runs them)"
+    print(f"\n{summary}")
     if options.strict and verdicts["not run"]:
         return "FAILED: with --strict, all tests must run"
     return int(verdicts["FAILED"] > 0)

@@ -40,6 +40,8 @@ class Task:
     cwd: pathlib.Path = ROOT
     # Receives the output, and raises an exception if it is wrong. May return further tasks, by section.
     check: typing.Callable = lambda output: None
+    # A long test that the seed has not drawn. The runner only counts it.
+    is_left_out: bool = False
 
     def __post_init__(self):
         self.name = self.name or self.command
@@ -93,7 +95,63 @@ CONTROL_PLANE = [machine.KUBERNETES, machine.OPENSSL]
 
 # The sections of the test programs that start other programs. All others belong to `unit`.
 RUST_SECTIONS = dict.fromkeys(["process", "commands", "cluster", "mechanisms"], "process") | {"replay": "replay"}
-RUST_NEEDS = {"mechanisms": HARNESS, "nezha_architecture": [machine.GIT]}
+# The requirements of the Rust tests, by the start of "PROGRAM TEST". A test has the requirements of all rows that match.
+# `Network` needs NAMESPACES, `LoopDisk` and `TinyDisk` need MOUNTS, and `Tracer` needs TRACING, also in a helper of another module.
+RUST_NEEDS = {
+    "mechanisms ": HARNESS,
+    "nezha_architecture ": [machine.GIT],
+    "nezha_jepsen cluster::disk::tests::": [machine.MOUNTS],
+    "nezha_jepsen cluster::net::tests::": [machine.NAMESPACES],
+    "nezha_jepsen cluster::trace::": [machine.TRACING],
+    "nezha_transport tests::": [machine.OPENSSL],
+    "process api::alarms::": [machine.TRACING],
+    "process api::calls::": [machine.NAMESPACES],
+    "process api::followers::": [machine.NAMESPACES, machine.TRACING],
+    "process api::reads::": [machine.NAMESPACES, machine.TRACING],
+    "process api::scans::": [machine.TRACING],
+    "process api::watches::": [machine.NAMESPACES],
+    "process auth::isolated_follower::": [machine.NAMESPACES],
+    "process backup::continuous::": [machine.TRACING],
+    "process backup::crash_steps::": [machine.MOUNTS, machine.TRACING],
+    "process backup::s3::": [machine.SEAWEEDFS],
+    "process backup::stalled::": [machine.MOUNTS],
+    "process disk_space::defrag::": [machine.MOUNTS],
+    "process disk_space::history_space::": [machine.MOUNTS],
+    "process disk_space::readers::": [machine.MOUNTS],
+    "process disk_space::refused_writes::": [machine.MOUNTS],
+    "process disk_space::snapshot_space::": [machine.MOUNTS],
+    "process disk_space::space::": [machine.MOUNTS],
+    "process durability::flush_order::": [machine.MOUNTS, machine.TRACING],
+    "process durability::power_cut::": [machine.MOUNTS],
+    "process durability::sync_failure::": [machine.TRACING],
+    "process durability::sync_trace::": [machine.TRACING],
+    "process failover::calls::": [machine.NAMESPACES],
+    "process failover::elections::": [machine.NAMESPACES],
+    "process failover::leaders::": [machine.NAMESPACES, machine.TRACING],
+    "process failover::links::": [machine.NAMESPACES],
+    "process failover::sites::": [machine.NAMESPACES],
+    "process failover::write_ids::": [machine.TRACING],
+    "process integrity::corrupt_replica::": [machine.NAMESPACES],
+    "process integrity::marks::": [machine.NAMESPACES],
+    "process integrity::repair::": [machine.TRACING],
+    "process integrity::repair_space::": [machine.MOUNTS],
+    "process limits::bad_neighbour::connections::": [machine.TRACING],
+    "process limits::bad_neighbour::distant::": [machine.NAMESPACES, machine.TRACING],
+    "process limits::bad_neighbour::shared_resources::": [machine.NAMESPACES, machine.TRACING],
+    "process limits::large_ranges::": [machine.NAMESPACES, machine.TRACING],
+    "process limits::range_streams::": [machine.NAMESPACES, machine.TRACING],
+    "process limits::slow_network::": [machine.NAMESPACES],
+    "process membership::auto_membership::": [machine.MOUNTS, machine.TRACING],
+    "process membership::interrupted_removal::": [machine.TRACING],
+    "process membership::partition::": [machine.NAMESPACES],
+    "process membership::read_replicas::": [machine.NAMESPACES, machine.TRACING],
+    "process membership::snapshots::": [machine.NAMESPACES],
+    "process operations::exit::": [machine.TRACING],
+    "process operations::monitoring::": [machine.TRACING],
+    "process operations::refusals::": [machine.MOUNTS],
+    "process operations::signals::": [machine.TRACING],
+    "process planted_bugs::": [machine.MOUNTS, machine.NAMESPACES, machine.TRACING],
+}
 NEIGHBOUR = "limits::bad_neighbour::a_bad_neighbour_hurts_no_other_client"
 # These tests miss their deadlines next to three other busy tests, and therefore take several slots.
 HEAVY_TESTS = r".*::(reads_and_writes_that_return_large_ranges_share_one_budget|followers_catch_up_during_gc)$"
@@ -107,30 +165,61 @@ LONG_TESTS = [
 ]
 
 
-def rust_tests():
-    """Returns a task for each test that cargo has built, with its section."""
-    found = []
+def declared_needs(names):
+    """Returns the requirements of each Rust test. Fails if a row of RUST_NEEDS matches no test, for example after a rename."""
+    unused = [prefix for prefix in RUST_NEEDS if not any(name.startswith(prefix) for name in names)]
+    assert not unused, f"no test matches these rows of RUST_NEEDS in tests/sections.py: {unused}"
+    return {name: [need for prefix, needs in RUST_NEEDS.items() if name.startswith(prefix) for need in needs] for name in names}
+
+
+def left_out_tests(names):
+    """Returns the long tests that the seed has not drawn."""
+    if "NEZHA_TEST_ALL" in os.environ:
+        return set()
+    left_out = set()
+    for pattern in LONG_TESTS:
+        group = [name for name in names if re.match(pattern, name)]
+        left_out.update(random.Random(SEED).sample(group, len(group))[1:])
+    return left_out
+
+
+class RustTest(typing.NamedTuple):
+    # Cargo's name of the test program.
+    target: str
+    name: str
+    program: str
+    package: pathlib.Path
+
+    def __str__(self):
+        return f"{self.target} {self.name}"
+
+
+def built_rust_tests():
+    """Yields the tests that cargo has built, except those with `#[ignore]`."""
     for message in map(json.loads, (LOGS / "tests.json").read_text().splitlines()):
         if not (program := message.get("executable")) or not message["profile"]["test"]:
             continue
-        target, package = message["target"]["name"], pathlib.Path(message["manifest_path"]).parent
-        modules = machine.needs_of_rust_modules(pathlib.Path(message["target"]["src_path"]).resolve().parent)
-        listed, ignored = (subprocess.check_output([program, "--list", *more], text=True) for more in ([], ["--ignored"]))
-        tests = [name for name in re.findall(r"(?m)^(\S+): test$", listed) if f"{name}: test" not in ignored.splitlines()]
-        for pattern in [] if "NEZHA_TEST_ALL" in os.environ else LONG_TESTS:
-            group = [name for name in tests if re.match(pattern, name)]
-            omitted = random.Random(SEED).sample(group, len(group))[1:]
-            tests = [name for name in tests if name not in omitted]
-            with open(LOGS / "build.log", "a") as log:
-                log.writelines(f"NEZHA_PICK_SEED={SEED} omits {name}; `make test-all` runs it\n" for name in omitted)
-        for name in tests:
-            module = name.replace("::tests::", "::").rpartition("::")[0].rpartition("::")[2]
-            needs = RUST_NEEDS.get(target) or list(modules.get(module, ()))
-            section = "neighbour" if name == NEIGHBOUR else "s3" if machine.SEAWEEDFS in needs else RUST_SECTIONS.get(target, "unit")
-            after = {"unit": (), "replay": ("simulator",)}.get(section, ("programs",))
-            command = f"NEZHA_BIN_DIR={PROGRAMS} {program} --exact {name}"
-            slots = 3 if re.match(HEAVY_TESTS, name) else int("programs" in after)
-            found.append((section, Task(command, needs, f"{target} {name}", after, slots=slots, cwd=package)))
+        listed = subprocess.check_output([program, "--list"], text=True)
+        ignored = subprocess.check_output([program, "--list", "--ignored"], text=True).splitlines()
+        for name in re.findall(r"(?m)^(\S+): test$", listed):
+            if f"{name}: test" not in ignored:
+                yield RustTest(message["target"]["name"], name, program, pathlib.Path(message["manifest_path"]).parent)
+
+
+def rust_tests():
+    """Returns a task for each test that cargo has built, with its section."""
+    tests = list(built_rust_tests())
+    needs_by_test = declared_needs([str(test) for test in tests])
+    left_out = left_out_tests([test.name for test in tests])
+    found = []
+    for test in tests:
+        needs = needs_by_test[str(test)]
+        section = "neighbour" if test.name == NEIGHBOUR else "s3" if machine.SEAWEEDFS in needs else RUST_SECTIONS.get(test.target, "unit")
+        after = {"unit": (), "replay": ("simulator",)}.get(section, ("programs",))
+        command = f"NEZHA_BIN_DIR={PROGRAMS} {test.program} --exact {test.name}"
+        slots = 3 if re.match(HEAVY_TESTS, test.name) else int("programs" in after)
+        task = Task(command, needs, str(test), after, slots=slots, cwd=test.package, is_left_out=test.name in left_out)
+        found.append((section, task))
     return found
 
 
@@ -147,6 +236,13 @@ def guide(group, *needs, **more):
 def verify(job):
     yield Task("cargo fmt --all --check", [machine.RUSTFMT], after=(), slots=0)
     yield cargo_task("clippy", f"cargo clippy {WORKSPACE} --profile test --all-targets -- --deny=warnings", needs=[machine.CLIPPY])
+    # With the profile of clippy, rustdoc reuses the dependencies that clippy has checked.
+    yield cargo_task("rustdoc", f"RUSTDOCFLAGS=-Dwarnings cargo doc {WORKSPACE} --no-deps --profile test --document-private-items")
+    yield Task("target/cargo-deny/bin/cargo-deny --locked check bans licenses sources", [machine.CARGO_DENY], "cargo-deny", after=(), slots=0)
+    yield Task("target/ruff/bin/ruff check", [machine.RUFF], "ruff", after=(), slots=0)
+    # The first line identifies a shell script, because some names lack `.sh`.
+    scripts = r"git grep -I --line-number -E '^#!.*\b(ba)?sh\b' | sed -n 's/:1:#!.*//p'"
+    yield Task(f"{scripts} | xargs target/shellcheck/bin/shellcheck", [machine.SHELLCHECK, machine.GIT], "shellcheck", after=(), slots=0)
     # Without the libraries, these programs skip their tests of plots.
     yield Task("true", [machine.PLOTS], "plots of reports", after=(), slots=0)
     for tests in ("benches/suite", "jepsen/report", "tests/e2e/test_runner.py"):
@@ -155,6 +251,7 @@ def verify(job):
 
 def unit(job):
     yield Task("deploy/package/options.sh check target/debug", after=["tests"], slots=0)
+    yield cargo_task("doc tests", f"cargo test {WORKSPACE} --doc", after=["tests"])
     if job.is_complete:
         yield cargo_task("fuzz", "tests/fuzz/run.sh 10")
 
@@ -216,7 +313,7 @@ def check_upgrade(output):
 
 def upgrade(job):
     yield Task("tests/e2e/releases/build.sh", [machine.RELEASE], "release", after=(), locks=["cargo"], slots=0)
-    yield pytest("releases/test_upgrade.py", after=[*PROGRAMS_AND_TESTS, "release"], slots=2)
+    yield pytest("releases/test_upgrade.py", machine.ETCD, after=[*PROGRAMS_AND_TESTS, "release"], slots=2)
     programs = f"--kvd {PROGRAMS}/kvd --upgrade-from $(tests/e2e/releases/build.sh)/kvd"
     command = f"target/debug/nezha-jepsen run --quiet --tls {programs} --dir target/jepsen --seconds 240 --only {UPGRADE_FAULTS}"
     yield Task(command, HARNESS, "nezha-jepsen upgrade", [*PROGRAMS_AND_TESTS, "release"], slots=4, check=check_upgrade)
@@ -305,8 +402,8 @@ class Section(typing.NamedTuple):
 
 ONLY_BUILDS = {"build": Section("only the builds", builds=[each.name for each in BUILDS])}
 PRODUCT = {
-    "verify": Section("formatting, lints, and the tests of the Python scripts", verify),
-    "unit": Section("unit and crash tests of every crate; architecture and licences", unit),
+    "verify": Section("formatting, lints, rustdoc, licences, and the tests of the Python scripts", verify, "cargo_deny ruff shellcheck"),
+    "unit": Section("unit, doc and crash tests of every crate; architecture", unit),
     "process": Section("real processes: kills, network partitions, power cuts, full disks", process, builds=PROGRAMS_AND_TESTS),
     "neighbour": Section("one client misbehaves, and must not hurt the others", builds=PROGRAMS_AND_TESTS, shards=4),
     "simulation": Section("whole clusters on simulated disks and networks", simulation, shards=10),

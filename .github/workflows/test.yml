@@ -17,6 +17,18 @@ env:
   TARGET: ${{ (github.event_name == 'schedule' || github.ref_type == 'tag') && 'test-all' || 'test' }}
 
 jobs:
+  # This check downloads RustSec's database, so it is not a part of `make test`.
+  advisories:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      - run: deploy/setup/deps.sh cargo_deny
+      - run: target/cargo-deny/bin/cargo-deny --locked check advisories
+
   build:
     runs-on: ubuntu-24.04
     timeout-minutes: 90

@@ -50,9 +50,9 @@ collect_files() {
 }
 
 build_archive() {
-    local name=nezha-$version-linux-$architecture
+    local name=nezha-$version-linux-$architecture folders=("$root"/usr/*)
     tar --create --gzip --file "$output/$name.tar.gz" --sort=name --owner=0 --group=0 --mtime="@$SOURCE_DATE_EPOCH" \
-        --transform "s,^,$name/," -C "$root" etc lib -C "$root/usr" $(ls "$root/usr")
+        --transform "s,^,$name/," -C "$root" etc lib -C "$root/usr" "${folders[@]##*/}"
 }
 
 build_debian_package() (

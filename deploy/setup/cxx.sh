@@ -3,7 +3,7 @@
 # take longer to compile than their code.
 set -euo pipefail
 
-source= flags=()
+source='' flags=()
 arguments=("$@")
 for ((i = 0; i < $#; i++)); do
     case "${arguments[i]}" in

@@ -29,6 +29,7 @@ apt() {
 
 # Only the package lists show which of the sources is Debian's own archive.
 mirror() {
+    # shellcheck disable=SC2016 # apt-get expands $(REPO_URI).
     local query=(indextargets --format '$(REPO_URI)' 'Label: Debian' 'Component: main') found
     found=$(apt-get "${query[@]}")
     if [ -z "$found" ]; then

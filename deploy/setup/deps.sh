@@ -9,7 +9,7 @@
 set -euo pipefail
 
 GROUP="build|clang|protoc|python|package|test|postgresql|kubernetes|seaweedfs|prometheus|go|chromium|actionlint|bench|h2load"
-GROUP+="|grpcurl|grpc_python|grpc_plugins|nginx"
+GROUP+="|grpcurl|grpc_python|grpc_plugins|nginx|cargo_deny|ruff|shellcheck"
 PYTHON_PACKAGES=(pytest==8.4.2 etcd3gw==2.8.0)
 GRPC_PACKAGES=(grpcio-tools==1.81.2 grpcio-status==1.86.1)
 GRPCURL_VERSION=1.9.3
@@ -17,6 +17,9 @@ PATRONI_VERSION=4.1.5
 KUBERNETES_VERSION=1.34.3
 SEAWEEDFS_VERSION=4.18
 ACTIONLINT_VERSION=1.7.12
+CARGO_DENY_VERSION=0.19.0
+RUFF_VERSION=0.16.9
+SHELLCHECK_VERSION=0.11.0
 scripts=$(cd "$(dirname "$0")" && pwd)
 target=$scripts/../../target
 cache=${XDG_CACHE_HOME:-${HOME:-}/.cache}/nezha
@@ -167,7 +170,7 @@ install_postgresql() {
 conda_install() { # folder, description, package...
     local folder=$1 packages=("${@:3}") conda
     # Prevents concurrent installations.
-    mkdir -p "$cache" && exec 9>"$folder.lock" && flock 9 || fail "cannot lock $folder.lock"
+    if ! { mkdir -p "$cache" && exec 9>"$folder.lock" && flock 9; }; then fail "cannot lock $folder.lock"; fi
     # The file `installed` lists the packages of a complete installation.
     if [ "$(cat "$folder/installed" 2>/dev/null)" != "${packages[*]}" ]; then
         conda=$(conda_program) || fail "neither micromamba, mamba nor conda found"
@@ -202,7 +205,7 @@ install_seaweedfs() { install_conda seaweedfs "$SEAWEEDFS_VERSION"; }
 install_kubernetes() (
     folder=${KUBERNETES_DIR:-$cache/kubernetes-$KUBERNETES_VERSION}
     programs=(kube-apiserver kube-controller-manager kube-scheduler kubeadm kubectl kubelet kube-proxy coredns helm)
-    packages=(kubernetes-{server,client,node}="$KUBERNETES_VERSION" coredns=1.8.4 kubernetes-helm=4.2.0)
+    packages=(kubernetes-{server,client,node}"=$KUBERNETES_VERSION" coredns=1.8.4 kubernetes-helm=4.2.0)
     fail() {
         echo "cannot install Kubernetes $KUBERNETES_VERSION: $1" >&2
         echo "alternatively, set KUBERNETES_DIR to a folder with these programs in bin/: ${programs[*]}" >&2
@@ -301,6 +304,9 @@ install_grpc_plugins() {
 }
 
 install_actionlint() { install_conda actionlint "$ACTIONLINT_VERSION"; }
+install_cargo_deny() { install_conda cargo-deny "$CARGO_DENY_VERSION"; }
+install_ruff() { install_conda ruff "$RUFF_VERSION"; }
+install_shellcheck() { install_conda shellcheck "$SHELLCHECK_VERSION"; }
 
 if ! has cargo >/dev/null; then
     echo "cargo not found: install Rust 1.95 or newer (https://rustup.rs) and try again" >&2

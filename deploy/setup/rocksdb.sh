@@ -18,7 +18,7 @@ bundled() { # profile
     local folder=$bundled_folder output
     if ! [ -e "$folder/librocksdb.a" ]; then
         # Packages contain this library, so it must not depend on flags such as target-cpu.
-        export RUSTFLAGS= CXXFLAGS=
+        export RUSTFLAGS='' CXXFLAGS=''
         "$scripts/deps.sh" clang >&2 || true
         echo "compiling RocksDB $version into $folder; this is needed once, and takes half of the time of the first build" >&2
         if command -v clang++ >/dev/null; then export CXX=$scripts/cxx.sh; fi

@@ -15,7 +15,8 @@ reachable="ack-before-fsync apply-before-commit flush-without-log purge-past-flu
 # These bugs need slow links or disks. Quick runs find the others sooner, because they have more operations.
 slow="late-vote-dropped late-heartbeat-dropped"
 failed=0
-for bug in ${*:-$reachable $slow}; do
+bugs=${*:-$reachable $slow}
+for bug in $bugs; do
     conditions=(--conditions 0/0)
     if [[ " $slow " == *" $bug "* ]]; then
         conditions=()

@@ -49,7 +49,7 @@ def run(*words, check=True, timeout=10 * TIMEOUT, variables=None, **more):
     words = [str(word) for word in words]
     more = {"env": os.environ | (variables or {})} | ({} if "input" in more else {"stdin": subprocess.DEVNULL}) | more
     try:
-        done = subprocess.run(words, capture_output=True, text=True, timeout=timeout, **more)
+        done = subprocess.run(words, capture_output=True, text=True, timeout=timeout, check=False, **more)
     except subprocess.TimeoutExpired as error:
         raise Failed(error) from None
     expect(not check or done.returncode == 0, f"{' '.join(words)}: exit code {done.returncode}\n{done.stdout}{done.stderr}")

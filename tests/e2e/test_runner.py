@@ -1,6 +1,7 @@
 """Tests that `make test` reports what a machine cannot run, and depends neither on a mirror nor on the data of its user."""
 
 import contextlib
+import dataclasses
 import io
 import os
 import pathlib
@@ -9,8 +10,11 @@ import subprocess
 import tempfile
 from unittest import mock
 
+import pytest
+
 import machine
 import run as runner
+import sections
 from clusters import ROOT
 from e2e.docs import blocks
 from sections import Section, Task
@@ -19,12 +23,16 @@ from sections import Section, Task
 def run_tasks(tasks, *arguments):
     """Runs a section with these tasks, in a folder that `$LOGS` names. Returns exit code and output."""
     printed, section = io.StringIO(), {"tape": Section("", lambda job: tasks)}
-    with tempfile.TemporaryDirectory() as logs, contextlib.redirect_stdout(printed), mock.patch.dict(os.environ, LOGS=logs):
-        with mock.patch.multiple(runner, LOGS=pathlib.Path(logs), SECTIONS=section, PRODUCT=section):
-            codes = []
-            for each in arguments or [[]]:
-                with mock.patch("sys.argv", ["run.py", *each]):
-                    codes.append(runner.main())
+    with (
+        tempfile.TemporaryDirectory() as logs,
+        contextlib.redirect_stdout(printed),
+        mock.patch.dict(os.environ, LOGS=logs),
+        mock.patch.multiple(runner, LOGS=pathlib.Path(logs), SECTIONS=section, PRODUCT=section),
+    ):
+        codes = []
+        for each in arguments or [[]]:
+            with mock.patch("sys.argv", ["run.py", *each]):
+                codes.append(runner.main())
     return codes, printed.getvalue()
 
 
@@ -61,12 +69,38 @@ def test_ci_fails_if_a_part_cannot_run():
     assert "--strict" in subprocess.check_output(["make", "-n", "test", "STRICT=1"], cwd=ROOT, text=True)
 
 
-def test_rust_modules_have_the_needs_of_the_modules_that_they_use():
-    needs = machine.needs_of_rust_modules(ROOT / "tests/process")
-    assert needs["power_cut"] == {machine.MOUNTS}
-    assert {machine.MOUNTS, machine.TRACING} <= needs["planted_bugs"]
-    assert needs["kills"] == set()
-    assert machine.NAMESPACES in machine.needs_of_rust_modules(ROOT / "jepsen/src")["net"]
+@contextlib.contextmanager
+def process_tests(*names, needs):
+    """Pretends that cargo has built these process tests, which all pass, and that RUST_NEEDS is `needs`."""
+    tests = [sections.RustTest("process", name, "true", ROOT) for name in names]
+    with mock.patch.multiple(sections, built_rust_tests=lambda: tests, RUST_NEEDS=needs):
+        yield
+
+
+def test_the_summary_counts_the_long_tests_that_are_left_out(monkeypatch):
+    def summary():
+        with process_tests("api::short", *(f"backup::crash_steps::{name}" for name in "abc"), needs={}):
+            tasks = [dataclasses.replace(task, after=()) for _, task in sections.rust_tests()]
+        codes, printed = run_tasks(tasks, ["--strict"])
+        assert codes == [0], printed
+        assert "passed in part" not in printed
+        return printed.splitlines()[-1]
+
+    monkeypatch.delenv("NEZHA_TEST_ALL", raising=False)
+    assert summary() == "2 passed, 0 failed, 0 skipped, 2 left out (long tests; `make test-all` runs them)"
+    monkeypatch.setenv("NEZHA_TEST_ALL", "1")
+    assert summary() == "4 passed, 0 failed, 0 skipped"
+
+
+def test_a_rust_test_has_the_needs_of_all_rows_that_match():
+    needs = {"process disk::": [machine.MOUNTS], "process disk::traced": [machine.TRACING]}
+    with process_tests("api::get", "disk::full", "disk::traced", needs=needs):
+        assert [task.needs for _, task in sections.rust_tests()] == [[], [machine.MOUNTS], [machine.MOUNTS, machine.TRACING]]
+
+
+def test_a_row_of_needs_that_matches_no_test_is_an_error():
+    with process_tests("api::get", needs={"process renamed::": [machine.MOUNTS]}), pytest.raises(AssertionError, match="process renamed::"):
+        sections.rust_tests()
 
 
 def test_documents_do_not_use_the_cluster_of_the_user():

@@ -180,7 +180,7 @@ class Client:
         is_temporary = error.code().name in ("UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED")
         if reason(error) and not is_temporary:
             raise error
-        logging.info("call failed, retrying at the next member: %s", error.details())
+        logging.getLogger(__name__).info("call failed, retrying at the next member: %s", error.details())
         self.members.rotate(-1)
         time.sleep(RETRY_DELAY)
 

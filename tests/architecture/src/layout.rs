@@ -7,7 +7,7 @@ use crate::tree::{self, Tree};
 
 const TOP_FOLDERS: &str = "proto src vlog gc cli jepsen benches deploy docs tests .cargo .ci .github";
 const TOP_FILES: &str = "Cargo.toml Cargo.lock Makefile LICENSE README.md ARCHITECTURE.md CONTRIBUTING.md \
-                         CHANGELOG.md SECURITY.md clippy.toml deny.toml rustfmt.toml .dockerignore \
+                         CHANGELOG.md SECURITY.md clippy.toml deny.toml ruff.toml rustfmt.toml .dockerignore \
                          .gitattributes .gitignore compose.yaml .env";
 /// Maximum number of entries of a folder, besides [`ROOT_FILES`] and [`DATA_FOLDERS`].
 const ENTRIES_MAX: usize = 15;

@@ -1,8 +1,7 @@
 //! Checks the dependencies of the workspace, as reported by `cargo metadata`, the imports in `src/`, and the
 //! references in documents and comments.
 //!
-//! Goal: the test fails if a workspace crate has a dependency that ARCHITECTURE.md does not show, or if a
-//! registry crate has a licence or a source that `deny.toml` does not allow.
+//! Goal: the test fails if a workspace crate has a dependency that ARCHITECTURE.md does not show.
 //! Method: the checkers are pure functions over a small graph; each is first shown to refuse a planted
 //! violation, then run over the real workspace.
 #![forbid(unsafe_code)]
@@ -22,8 +21,4 @@ mod references;
 #[cfg(test)]
 mod rust_version;
 #[cfg(test)]
-mod supply;
-#[cfg(test)]
 mod tree;
-#[cfg(test)]
-mod words;

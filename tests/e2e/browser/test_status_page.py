@@ -100,7 +100,7 @@ def check_contents(cluster, page):
 def check_failures(cluster, page):
     def agrees_with_kvctl():
         command = [KVCTL, f"--endpoints={cluster.endpoint(0)}", "--user=root", "status", "-w", "json"]
-        report = json.loads(subprocess.run(command, env={"KVCTL_PASSWORD": PASSWORD}, capture_output=True).stdout or "{}")
+        report = json.loads(subprocess.run(command, env={"KVCTL_PASSWORD": PASSWORD}, capture_output=True, check=False).stdout or "{}")
         return report.get("summary") == page.text("#verdict > p")
 
     cluster.add_user("root", PASSWORD)

@@ -57,7 +57,7 @@ class Worker(threading.Thread):
         try:
             for pair in self.work(self.client):
                 self.seen.append(pair)
-        except Exception:
+        except Exception:  # noqa: BLE001 (any error of this thread must end the process)
             traceback.print_exc()
             os._exit(1)
 

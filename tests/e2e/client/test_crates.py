@@ -1,7 +1,6 @@
 """Packages the crates that can be published, and checks that each archive has all files that its build reads."""
 
 import json
-import os
 import pathlib
 import re
 import subprocess
@@ -15,8 +14,8 @@ from e2e.support import IS_COMPLETE
 CRATES = {"nezha-api": ["NOTICE", "build.rs"], "nezha-client": [], "nezha-transport": []}
 
 
-def cargo(*words, **env):
-    return subprocess.check_output(["cargo", *words, "--locked"], cwd=ROOT, env=os.environ | env)
+def cargo(*words):
+    return subprocess.check_output(["cargo", *words, "--locked"], cwd=ROOT)
 
 
 def check(package, target):
@@ -34,7 +33,7 @@ def check(package, target):
 
 
 def test_the_archives_are_complete():
-    """`make test-all` also compiles the archives, and denies warnings of rustdoc."""
+    """`make test-all` also compiles the archives."""
     packages = json.loads(cargo("metadata", "--format-version=1", "--no-deps"))["packages"]
     public = {package["name"]: package for package in packages if package["publish"] != []}
     assert public.keys() == CRATES.keys(), f"only {list(CRATES)} may lack `publish = false`, found {list(public)}"
@@ -44,5 +43,3 @@ def test_the_archives_are_complete():
         cargo("package", "--allow-dirty", *selection, *([] if IS_COMPLETE else ["--no-verify"]))
         for package in public.values():
             check(package, target)
-        if IS_COMPLETE:
-            cargo("doc", "--no-deps", *selection, RUSTDOCFLAGS="--deny=warnings")

@@ -97,7 +97,7 @@ def test_rust_hello(examples):
 
 def test_rust_bank(examples):
     assert examples.run("bank", "30", text=True) == "bank/ada: 70\nbank/bob: 30\n"
-    refused = subprocess.run(examples.command("bank", "101"), capture_output=True, timeout=PROGRAM_TIMEOUT)
+    refused = subprocess.run(examples.command("bank", "101"), capture_output=True, timeout=PROGRAM_TIMEOUT, check=False)
     assert refused.returncode == 1 and b"not enough money" in refused.stderr, refused
 
 

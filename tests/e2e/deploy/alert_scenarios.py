@@ -245,7 +245,7 @@ def record_backup(cluster, chain, age_seconds):
     curl = "curl --noproxy * --http2-prior-knowledge --include --header content-type:application/grpc --data-binary @-".split()
 
     def recorded():
-        done = subprocess.run([*curl, url], input=len(message).to_bytes(5, "big") + message, capture_output=True)
+        done = subprocess.run([*curl, url], input=len(message).to_bytes(5, "big") + message, capture_output=True, check=False)
         return b"grpc-status: 0" in done.stdout
 
     wait_for("RecordBackup", recorded)

@@ -163,10 +163,10 @@ def test_three_members():
     expect_in("code 14", admin("kvctl --cert certs/users/app.pem --key certs/users/app-key.pem put other 1 || echo code $?"))
 
 
-def recover(section, replacements={}):
+def recover(section, replacements=None):
     """Runs the commands of a section of recovery.md. Returns their output."""
     script = "".join(RECOVERY[section])
-    for old, new in replacements.items():
+    for old, new in (replacements or {}).items():
         expect_in(old, script)
         script = script.replace(old, new)
     RECOVERED.add(section)

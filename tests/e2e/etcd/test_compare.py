@@ -116,7 +116,7 @@ class Forgetful(Etcd):
 def test_the_comparison_finds_planted_differences(start):
     pair, drawn = [start(Etcd), start(Forgetful)], Generator(seed=1)
     found, _ = run_sequence(pair, [drawn.draw() for _ in range(500)], against_itself=True)
-    with pytest.raises(Failed, match="differs\n  etcd .*prev_kv"):
+    with pytest.raises(Failed, match=r"differs\n  etcd .*prev_kv"):
         compare_watches(pair, drawn, rounds=1)
     assert [path for path, _ in found] == ["kv/put", "kv/deleterange"]
     assert found[-1][1]["prev_kv"]

@@ -84,7 +84,7 @@ def run_test(*words, **options):
     """Runs a test program for up to TEST_TIMEOUT seconds. Returns its output."""
     command = ["timeout", "--signal=KILL", str(TEST_TIMEOUT), *words]
     return subprocess.run(
-        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", **options
+        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, errors="replace", check=False, **options
     ).stdout
 
 

@@ -26,7 +26,7 @@ SERVICE_NETWORK = "10.96.0.0/16"
 
 def install_kubernetes():
     """Installs Kubernetes if it is missing. Exits after the script's error message if that fails."""
-    if code := subprocess.run([ROOT / "deploy/setup/deps.sh", "kubernetes"]).returncode:
+    if code := subprocess.run([ROOT / "deploy/setup/deps.sh", "kubernetes"], check=False).returncode:
         raise SystemExit(code)
 
 
@@ -73,7 +73,7 @@ class SecureNezha(Store, clusters.SecureNezha):
         """Saves a backup, with the kvctl in the directory of kvd."""
         tls = [f"--{option}={file}" for option, file in zip(("cacert", "cert", "key"), self.certificate("users/root"))]
         kvctl = [pathlib.Path(self.binary).with_name("kvctl"), f"--endpoints={','.join(self.endpoints())}", "--timeout=60s", *tls]
-        result = subprocess.run([*kvctl, "backup", "save", target], capture_output=True, text=True)
+        result = subprocess.run([*kvctl, "backup", "save", target], capture_output=True, text=True, check=False)
         expect(result.returncode == 0, f"kvctl backup save: {short(result.stderr)}")
 
     def restore(self, target):
@@ -226,7 +226,7 @@ class Cluster:
 
     def kubectl(self, *words, stdin=None):
         options = [f"--kubeconfig={self.directory}/admin.kubeconfig", f"--cache-dir={self.directory}/kubectl"]
-        result = subprocess.run([KUBERNETES / "kubectl", *options, *words], input=stdin, capture_output=True, text=True, timeout=120)
+        result = subprocess.run([KUBERNETES / "kubectl", *options, *words], input=stdin, capture_output=True, text=True, timeout=120, check=False)
         expect(result.returncode == 0, f"kubectl {' '.join(words)}: {short(result.stderr.strip())}")
         return result.stdout
 

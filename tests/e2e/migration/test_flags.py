@@ -35,7 +35,7 @@ metrics=basic log-outputs=stderr strict-reconfig-check peer-auto-tls""".split()
 
 def run_merged(*words):
     """Runs a command, whose result has stderr in `stdout`."""
-    return subprocess.run(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=TIMEOUT)
+    return subprocess.run(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=TIMEOUT, check=False)
 
 
 def etcdctl(line):

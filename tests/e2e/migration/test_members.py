@@ -98,7 +98,7 @@ class Member:
     def add(self, new, *options, program=None):
         """Adds `new` through this member, and gives it the printed variables. Returns its id."""
         printed = self.etcdctl("member", "add", new.name, f"--peer-urls={new.peer}", *options, program=program)
-        new.variables = dict(re.findall(r'^(ETCD_\w+)="(.*)"$', printed, re.M))
+        new.variables = dict(re.findall(r'^(ETCD_\w+)="(.*)"$', printed, re.MULTILINE))
         return str(int(printed.split()[1], 16))
 
     def wait_listed(self, new, member_id, **more):

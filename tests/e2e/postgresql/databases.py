@@ -113,7 +113,7 @@ class Databases:
     def switch_over(self, candidate):
         command = [PATRONI / "patronictl", "-c", self.directory / "pg1.json", "switchover", "--candidate", candidate, "--force"]
         with open(self.directory / "patronictl.log", "ab") as log:
-            subprocess.run(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, timeout=120)
+            subprocess.run(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, timeout=120, check=False)
 
     def kill_patroni(self, node):
         self.processes[node].kill()

@@ -15,7 +15,7 @@ if ! [ -d "$folder" ]; then
         ROCKSDB_LIB_DIR=$(deploy/setup/rocksdb.sh bundled dist)
         export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1
     fi
-    (cd "$source" && RUSTC_WRAPPER= cargo build --workspace --locked --profile dist --target-dir target --bin kvd --bin kvctl)
+    (cd "$source" && RUSTC_WRAPPER='' cargo build --workspace --locked --profile dist --target-dir target --bin kvd --bin kvctl)
     install -D -t "$folder.$$" "$source"/target/dist/{kvd,kvctl}
     mv -T "$folder.$$" "$folder"
 fi

@@ -53,7 +53,7 @@ def begin_import(member):
         body = bytes.fromhex(message)
         curl = ["curl", "-sv", "--noproxy", "*", "--http2-prior-knowledge", "-H", "content-type: application/grpc", "--data-binary", "@-"]
         url = f"http://{member.endpoint(0)}/nezha.v1.ImportService/Import"
-        done = subprocess.run([*curl, url], input=len(body).to_bytes(5, "big") + body, capture_output=True)
+        done = subprocess.run([*curl, url], input=len(body).to_bytes(5, "big") + body, capture_output=True, check=False)
         assert b"grpc-status: 0" in done.stderr, done
 
 
@@ -130,7 +130,7 @@ def add_members(member, replica):
     join = [f"--join=127.0.0.1:{member.peer_ports[0]}", "--read-replica"]
     with background(KVD, "--name=n2", f"--data-dir={replica}", f"--listen-peer={peer}", f"--listen-client={client}", *join):
         health = [KVCTL, f"--endpoints={client}", "health", "--service"]
-        wait_for("the read replica", lambda: subprocess.run(health, capture_output=True).returncode == 0)
+        wait_for("the read replica", lambda: subprocess.run(health, capture_output=True, check=False).returncode == 0)
     [added] = member.state()["other_members"]
     member.ok("cluster/member/update", {"ID": added["ID"], "peerURLs": [f"http://{OTHERS}:1"]})
     for port, is_learner in ((2, False), (3, True)):

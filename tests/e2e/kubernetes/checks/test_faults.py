@@ -9,8 +9,7 @@ import pytest
 
 from clusters import NETWORK_ERRORS, short, wait_for
 from e2e.kubernetes.checks.test_restarts import state
-from e2e.kubernetes.client import JSON, MERGE, STRATEGIC, Informer, annotation, config_map, deployment, equal_versions, pod_template
-from e2e.kubernetes.client import version_of, versions
+from e2e.kubernetes.client import JSON, MERGE, STRATEGIC, Informer, annotation, config_map, deployment, equal_versions, pod_template, version_of, versions
 from e2e.support import expect
 
 KINDS = {"configmaps": config_map, "podtemplates": pod_template}

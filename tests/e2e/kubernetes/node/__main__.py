@@ -26,7 +26,7 @@ def main():
     try:
         cluster.start()
         s3.start(cluster)
-        code = subprocess.run(command, env=cluster.environment()).returncode
+        code = subprocess.run(command, env=cluster.environment(), check=False).returncode
     finally:
         if code:
             cluster.save_logs(LOGS)

@@ -77,7 +77,7 @@ def write_archive(path, images):
 def build(binaries, directory):
     """Builds all images in `directory` from the kvd and kvctl in `binaries`. Returns the path of their archive."""
     root, volume, archive = directory / "root", directory / "volume", directory / "images.tar"
-    result = subprocess.run([ROOT / "deploy/root.sh", root, volume, binaries], capture_output=True, text=True, umask=0o022)
+    result = subprocess.run([ROOT / "deploy/root.sh", root, volume, binaries], capture_output=True, text=True, umask=0o022, check=False)
     expect(result.returncode == 0, f"deploy/root.sh failed: {result.stderr.strip()}")
     layer = pack((root, "."))
     nezha, etcd = ((dockerfile_config(target), [layer]) for target in ("kvd", "etcd"))

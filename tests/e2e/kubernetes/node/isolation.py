@@ -94,4 +94,4 @@ def run_isolated(arguments):
     install_kubernetes()
     with private_cgroup() as name:
         command = [ROOT / "tests/isolate.sh", PYTHON, *arguments]
-        return subprocess.run(command, env=os.environ | {CGROUP_VARIABLE: name}).returncode
+        return subprocess.run(command, env=os.environ | {CGROUP_VARIABLE: name}, check=False).returncode

@@ -201,7 +201,7 @@ class Installation:
         """Runs kvctl on the node, as a client of the Service."""
         tls = [f"--cacert={self.tls}/ca.crt", f"--cert={self.tls}/tls.crt", f"--key={self.tls}/tls.key"]
         command = [PROGRAMS / "kvctl", f"--endpoints={HOST}:{PORT}", *tls, "--timeout=60s", *words]
-        result = subprocess.run(command, capture_output=True, text=True)
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
         expect(result.returncode in codes, f"kvctl {' '.join(words)}: exit code {result.returncode}: {short(result.stderr)}")
         return result
 
