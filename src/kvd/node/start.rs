@@ -38,7 +38,6 @@ impl Node {
         let size = ClusterSize::new(&config)?.map(Arc::new);
         let phase = StartPhase::default();
         let peer_port = PeerPort::new(&config, caller.clone(), dir.incarnation, dir.contents());
-        let ports = Ports::open(&config, &network, &phase, &peer_port, &parts.version).await?;
         let starting = Starting {
             config,
             parts,
@@ -49,6 +48,8 @@ impl Node {
             phase,
             peer_port,
         };
+        // After an error, the ports are dropped before the data directory is unlocked.
+        let ports = starting.open_ports().await?;
 
         let (identity, others) = match &starting.dir.identity {
             Some(identity) => (identity.clone(), None),
@@ -86,7 +87,7 @@ impl Node {
     }
 }
 
-/// A node whose data directory and ports are open.
+/// A starting node whose data directory is open.
 struct Starting {
     config: Config,
     parts: NodeParts,
@@ -99,6 +100,17 @@ struct Starting {
 }
 
 impl Starting {
+    async fn open_ports(&self) -> Result<Ports, NodeError> {
+        Ports::open(
+            &self.config,
+            &self.network,
+            &self.phase,
+            &self.peer_port,
+            &self.parts.version,
+        )
+        .await
+    }
+
     /// Forms or joins a cluster, and restores a backup if the options name one. Returns the identity of the
     /// new member, and the other members.
     async fn create_member(&self) -> Result<(Identity, Vec<String>), NodeError> {

@@ -59,7 +59,7 @@ impl UnfitReason {
         worst.map_or(Self::None, |(_, unfit_reason)| unfit_reason)
     }
 
-    /// Whether a transfer from a leader unfit for `own` helps. A full disk is as bad as corrupt
+    /// Whether a transfer helps a leader that is unfit because of `own`. A full disk is as bad as corrupt
     /// or unwritable files.
     pub(crate) fn is_better_than(self, own: Self) -> bool {
         let is_equally_bad = self == Self::NoSpace && matches!(own, Self::Corruption | Self::CannotWrite);

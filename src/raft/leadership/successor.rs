@@ -41,7 +41,7 @@ pub(crate) struct Voter {
 }
 
 impl Voter {
-    /// Converts the response of the voter `id` to a leader that is unfit for `reason`.
+    /// Converts the response of the voter `id` to a leader that is unfit because of `reason`.
     pub(crate) fn new(id: NodeId, state: &IdentifyResponse, reason: UnfitReason, timing: Timing) -> Self {
         let sync_cost = match state.sync_cost_us {
             Some(0) => None,

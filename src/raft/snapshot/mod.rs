@@ -100,10 +100,8 @@ impl TransferLimits {
     /// Counts `bytes` of a backup as sent, and returns when its next chunk may be read. A backup has half the
     /// rate of a lagging member, because it need not overtake the writes.
     pub fn request_for_backup(&mut self, bytes: u64) -> Instant {
-        // Each byte costs twice as much of the catch-up rate, which halves that rate. `request` charges the
-        // second half. The limit for all transfers together counts each byte once.
-        let surcharge_bytes = bytes;
-        self.catch_up_limiter.consume(surcharge_bytes);
+        // `request` charges the catch-up limiter a second time, which halves its rate.
+        self.catch_up_limiter.consume(bytes);
         self.request(bytes)
     }
 }

@@ -177,14 +177,16 @@ pub(super) enum RetryDecision {
     RequestNewId,
 }
 
-/// Decides whether a call is sent again. It never is while the failed attempt may still commit. (I10)
+/// Decides whether a call is sent again. The gate never repeats an attempt that may still commit. (I10)
 pub(super) fn decide_retry(attempt: FailedAttempt) -> RetryDecision {
     if !attempt.has_copy || !attempt.lacks_leader() {
         return RetryDecision::Fail;
     }
     match attempt.caller_id {
         CallerWriteId::Absent => RetryDecision::Resend,
+        // The id becomes outdated while the gate waits for the next leader.
         CallerWriteId::Current => RetryDecision::RequestNewId,
+        // This member already knows a later leader, so the caller can retry at once.
         CallerWriteId::Outdated => RetryDecision::Fail,
     }
 }

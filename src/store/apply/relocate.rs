@@ -1,7 +1,7 @@
 //! Relocates keys whose values gc has copied. Clients see no change: revisions and values stay the same.
 //!
-//! The paper "Nezha" (ICDE 2026) switches between indexes in three phases of gc. Here one index serves all
-//! requests, and gc replaces a pointer only if it is unchanged, as Titan does.
+//! The prototype of the paper "Nezha" (ICDE 2026) switches between indexes in three phases of gc. Here one
+//! index serves all requests, and gc replaces a pointer only if it is unchanged, as Titan does.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,7 @@
 //! The pinned read state of a store.
 //!
-//! The name and the idea come from RocksDB. Pins let reads continue during gc, for which the paper "Nezha"
-//! (ICDE 2026) has three phases.
+//! The name and the idea come from RocksDB. Pins let reads continue during gc, for which the prototype of the
+//! paper "Nezha" (ICDE 2026) has three phases.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;

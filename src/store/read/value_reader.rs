@@ -12,8 +12,8 @@
 //! half of that. A longer record is prefetched into the page cache, and read when it is popped. Rows share
 //! the memory of the read that returned them.
 //!
-//! Sequential reads of sorted values are the reason for the fast scans in the paper "Nezha" (ICDE 2026). The
-//! parallel prefetching of unsorted values comes from WiscKey (FAST 2016).
+//! The prototype of the paper "Nezha" (ICDE 2026) also scans its sorted file in sequence. The parallel
+//! prefetching of unsorted values comes from WiscKey (FAST 2016).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;

@@ -87,8 +87,8 @@ impl Session {
     ///
     /// - [`ClientError::LockLost`]: the key of this session was deleted while it waited.
     /// - [`ClientError::SessionEnded`]: the lease has ended.
-    /// - [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for
-    ///   all [writes](ClientError#writes). [`ClientError::Unavailable`] occurs only at
+    /// - [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`]: the
+    ///   session may still be in the queue. [`ClientError::Unavailable`] occurs only at
     ///   [`ClientOptions::deadline`](crate::ClientOptions::deadline).
     pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<Lock<'_>, ClientError> {
         let prefix = [name.as_ref(), b"/"].concat();
@@ -110,8 +110,8 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
-    /// [writes](ClientError#writes). The session retries during an outage, until
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`]. After each
+    /// of them, the lock may be released or not. The session retries during an outage, until
     /// [`ClientOptions::deadline`](crate::ClientOptions::deadline).
     pub async fn unlock(&self, name: impl AsRef<[u8]>) -> Result<(), ClientError> {
         let key = self.lock_key(name.as_ref());

@@ -45,7 +45,7 @@ impl Client {
             let preparing = self.prepare(
                 &endpoint,
                 write_bytes,
-                call.timeout_after(call.rounds),
+                call.doubled_timeout(call.rounds),
                 call.deadline,
             );
             let outcome = match preparing.await {
@@ -125,10 +125,10 @@ impl<'a, T> Call<'a, T> {
         (self.client.inner.options.timeout / 10).clamp(Duration::from_millis(1), ATTEMPT_TIME_MIN)
     }
 
-    /// Returns the timeout of an attempt, which doubles with each failure.
-    fn timeout_after(&self, failures: u32) -> Duration {
+    /// Returns the timeout of an attempt, doubled this number of times.
+    fn doubled_timeout(&self, doublings: u32) -> Duration {
         let first = self.client.inner.options.attempt_timeout;
-        first.saturating_mul(1 << failures.min(8))
+        first.saturating_mul(1 << doublings.min(8))
     }
 
     /// Returns the endpoint of the next attempt. Backs off after a round in which all endpoints have failed.
@@ -179,7 +179,7 @@ impl<'a, T> Call<'a, T> {
         let timeout = match self.kind {
             CallKind::Write => remaining,
             CallKind::Read | CallKind::StaleRead | CallKind::Watch => {
-                self.timeout_after(self.sent_requests).min(remaining)
+                self.doubled_timeout(self.sent_requests).min(remaining)
             }
         };
         self.sent_requests += 1;

@@ -31,7 +31,7 @@ struct PreparedAttempt<'a> {
     connection: Arc<Connection>,
     /// Identifies `connection` among those of `endpoint`.
     generation: u64,
-    /// `None` for a read, and if the cluster has no write ids.
+    /// `None` unless the call is a write, and both its method and the cluster have write ids.
     write: Option<SentWrite>,
 }
 
