@@ -1,7 +1,7 @@
 //! Evaluates transactions. This module only reads; `store/apply/txn.rs` changes the index.
 //!
-//! 1. [`prepare()`] converts a valid transaction for the Raft log. The leader reads the values that it compares
-//!    or keeps, because apply reads no values.
+//! 1. [`prepare()`] converts a valid transaction for the Raft log. The leader reads the values that it
+//!    compares or keeps, because apply reads no values.
 //! 2. [`Branch::choose`] evaluates all comparisons on the state before the transaction, and returns the
 //!    operations to run.
 //! 3. [`collect_range`] collects the keys of a range for the response.
