@@ -8,7 +8,7 @@ use nezha_api::etcd::LeaseLeasesRequest;
 use nezha_api::etcd::lease_client::LeaseClient;
 use nezha_jepsen::cluster::process::tail;
 use nezha_jepsen::cluster::{Cluster, Node, SERVING_PATIENCE};
-use nezha_jepsen::neighbour::{Neighbour, Protocol};
+use nezha_jepsen::neighbour::{INITIAL_WINDOW_BYTES, Neighbour, Protocol};
 use tokio::time::sleep;
 
 use super::Case;
@@ -28,9 +28,6 @@ pub const GROWTH_BYTES_MAX: u64 =
 /// Upper bounds of the counted bytes of the victims, and of one lease.
 const IDLE_BYTES_MAX: u64 = MIB;
 const LEASE_BYTES_MAX: u64 = 1 << 10;
-
-/// Flow-control window of the calls of a near client.
-const INITIAL_WINDOW_BYTES: i64 = 256 << 10;
 
 /// Number of values of 1 MiB below `large/`: enough for a streamed response.
 const LARGE_VALUES: usize = 8;
