@@ -98,7 +98,8 @@ pub async fn serve(
             }
             (pings, round_trip) = &mut next_ping => {
                 server.window.record_round_trip(round_trip);
-                next_ping.set(ping(pings, PING_INTERVAL));
+                let delay = if server.window.needs_ping() { Duration::ZERO } else { PING_INTERVAL };
+                next_ping.set(ping(pings, delay));
             }
             result = poll_fn(|cx| server.poll(cx)) => return result,
         }

@@ -20,6 +20,8 @@ const BYTES_PER_SECOND: f64 = (128 << 20) as f64;
 const SHARE_DIVISOR: u64 = 4;
 /// Limit of the [`input_allowance`], in bytes.
 const ALLOWANCE_BYTES_MAX: u64 = 16 << 20;
+/// Number of pings that must all be slow before the window grows. A near but busy client also delays some.
+const PINGS_MIN: u32 = 5;
 /// Time without growth after the window has shrunk.
 const GROWTH_PAUSE: Duration = Duration::from_secs(1);
 
@@ -30,6 +32,7 @@ pub struct UploadWindow {
     bytes: u32,
     /// Shortest duration of a ping. Longer ones have waited behind data.
     round_trip: Option<Duration>,
+    pings: u32,
     may_grow_at: Instant,
     /// Whether the last setting was a decrease.
     is_shrinking: bool,
@@ -43,6 +46,7 @@ impl UploadWindow {
             limits,
             bytes: limits.stream_window_bytes,
             round_trip: None,
+            pings: 0,
             may_grow_at: Instant::now(),
             is_shrinking: false,
             shrunk: Arc::default(),
@@ -55,6 +59,18 @@ impl UploadWindow {
             self.round_trip
                 .map_or(duration, |shortest| shortest.min(duration)),
         );
+        self.pings = self.pings.saturating_add(1);
+    }
+
+    /// Whether the client seems distant, but further pings must confirm this.
+    pub fn needs_ping(&self) -> bool {
+        self.pings < PINGS_MIN && self.needed_bytes() > self.limits.stream_window_bytes.into()
+    }
+
+    /// Returns the window that the distance needs.
+    fn needed_bytes(&self) -> u64 {
+        let in_flight = self.round_trip.unwrap_or_default().as_secs_f64() * BYTES_PER_SECOND;
+        (in_flight as u64).min(self.limits.stream_window_bytes_max.into())
     }
 
     /// Calls `send` if the client needs a new setting, and returns whether one was sent. `send` must return
@@ -97,10 +113,10 @@ impl UploadWindow {
     /// changes seldom.
     fn target_bytes(&self, account: &Account) -> u32 {
         let initial = u64::from(self.limits.stream_window_bytes);
-        let in_flight = self.round_trip.unwrap_or_default().as_secs_f64() * BYTES_PER_SECOND;
-        let needed = (in_flight as u64).min(self.limits.stream_window_bytes_max.into());
+        let needed = self.needed_bytes();
+        let is_distant = needed > initial && self.pings >= PINGS_MIN;
         let has_sent_little = account.get(Count::ReceivedBytes) < initial / 2;
-        if needed <= initial || has_sent_little || account.accountant().is_exhausted() {
+        if !is_distant || has_sent_little || account.accountant().is_exhausted() {
             return self.limits.stream_window_bytes;
         }
         let allowance = input_allowance(account);
@@ -125,11 +141,18 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
+    fn record_pings(window: &mut UploadWindow, round_trip_ms: u64) {
+        window.record_round_trip(Duration::from_millis(round_trip_ms));
+        while window.needs_ping() {
+            window.record_round_trip(Duration::from_millis(round_trip_ms));
+        }
+    }
+
     fn connection(budget: u64, round_trip_ms: u64) -> (Account, UploadWindow) {
         let account = Accountant::new("n1", budget, Duration::ZERO).open(String::new(), String::new());
         account.add(Count::ReceivedBytes, MIB);
         let mut window = UploadWindow::new(CLIENT_PORT);
-        window.record_round_trip(Duration::from_millis(round_trip_ms));
+        record_pings(&mut window, round_trip_ms);
         window.record_round_trip(Duration::from_secs(1));
         (account, window)
     }
@@ -158,13 +181,27 @@ mod tests {
         let account = open();
         account.add(Count::ReceivedBytes, MIB);
         let mut window = UploadWindow::new(CLIENT_PORT);
-        window.record_round_trip(Duration::from_millis(50));
+        record_pings(&mut window, 50);
         assert!(window.update(&account, |bytes| bytes == 4 << 20));
 
         let _others = Vec::from_iter((0..64).map(|_| open().charge(Purpose::Response, MIB)));
         tokio::time::sleep(Duration::from_secs(1)).await;
         let _unread = account.count_input(3 * MIB).unwrap();
         assert!(account.count_input(MIB).is_ok());
+    }
+
+    /// Regression: one late response to a ping gave a client on the same machine the largest window.
+    #[tokio::test]
+    async fn a_late_response_of_a_near_client_does_not_grow_the_window() {
+        let (account, _) = connection(256 * MIB, 0);
+        let mut window = UploadWindow::new(CLIENT_PORT);
+        window.record_round_trip(Duration::from_millis(50));
+        assert!(!window.update(&account, |_| true));
+        assert!(window.needs_ping());
+
+        window.record_round_trip(Duration::from_micros(200));
+        assert!(!window.update(&account, |_| true));
+        assert!(!window.needs_ping());
     }
 
     /// Regression: a connection kept its largest allowance until it was closed.
