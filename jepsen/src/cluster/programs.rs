@@ -3,6 +3,7 @@
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Once;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -23,11 +24,16 @@ pub fn planted_kvd() -> PathBuf {
 }
 
 /// A program under test from the directory `NEZHA_BIN_DIR`, which `make test` sets to the release build.
-/// Default: the directory of [`planted_kvd`].
+/// Default: the directory of [`planted_kvd`]. Under `cargo test`, the first call then blocks until cargo has
+/// built kvd and kvctl.
 pub fn program(name: &str) -> PathBuf {
     let path = match std::env::var_os("NEZHA_BIN_DIR") {
         Some(dir) => Path::new(&dir).join(name),
-        None => planted_kvd().with_file_name(name),
+        None => {
+            static BUILT: Once = Once::new();
+            BUILT.call_once(build_programs_of_other_packages);
+            planted_kvd().with_file_name(name)
+        }
     };
     assert!(
         path.exists(),
@@ -35,6 +41,25 @@ pub fn program(name: &str) -> PathBuf {
         path.display()
     );
     path
+}
+
+/// Builds kvd and kvctl if cargo runs this test. Cargo itself builds only the program of the tested package.
+fn build_programs_of_other_packages() {
+    let (Some(cargo), Ok(tested)) = (std::env::var_os("CARGO"), std::env::var("CARGO_PKG_NAME")) else {
+        return;
+    };
+    for (package, features) in [("nezha", "testing"), ("kvctl", "")] {
+        if package == tested {
+            continue;
+        }
+        let status = Command::new(&cargo)
+            .args(["build", "--package", package, "--features", features])
+            .arg("--target-dir")
+            .arg(target_dir())
+            .status()
+            .expect("cargo must start");
+        assert!(status.success(), "cannot build the package {package}");
+    }
 }
 
 /// The server under test.
