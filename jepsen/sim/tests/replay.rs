@@ -104,33 +104,39 @@ fn many_seeds_are_told_together_and_what_does_not_fail_is_not_shrunk() {
     assert_eq!(sim(&["--seeds", "x..y"]).status.code(), Some(2));
 }
 
+/// Returns the cost of a write in each case of `--write-cost`.
+fn write_costs(seed: u64) -> Vec<WriteCost> {
+    let output = sim(&["--write-cost", "--seed", &seed.to_string()]);
+    assert!(output.status.success(), "{output:?}");
+    let text = String::from_utf8(output.stdout).unwrap();
+    Vec::from_iter(text.lines().map(|line| serde_json::from_str(line).unwrap()))
+}
+
+/// Compares means of several seeds, because any change of the code reorders a run as another seed does.
 #[test]
 fn a_write_costs_no_more_messages_and_syncs_than_before() {
-    // Writers, round trip in ms, messages, syncs and writes per second. These are the worst results of the
-    // seeds 1 to 10, because any change of the code reorders a run as another seed does.
+    // Writers and round trip in ms; the mean messages, syncs and writes per second of the seeds 1 to 20; and
+    // the allowed growth. With several writers at 10 ms, single seeds reach 0.4 to 1.5 times the mean.
     let measured = [
-        (1, 2, 5.8, 3.0, 276.0),
-        (16, 2, 0.48, 0.2, 4_400.0),
-        (128, 2, 0.067, 0.027, 35_000.0),
-        (1, 10, 5.9, 3.1, 85.0),
-        (16, 10, 1.04, 0.56, 1_360.0),
-        (128, 10, 0.19, 0.075, 10_880.0),
+        (1, 2, 6.02, 3.0, 279.0, 1.05),
+        (16, 2, 0.486, 0.193, 4_475.0, 1.1),
+        (128, 2, 0.0634, 0.0247, 35_620.0, 1.1),
+        (1, 10, 6.27, 3.07, 86.0, 1.05),
+        (16, 10, 0.856, 0.431, 1_368.0, 1.25),
+        (128, 10, 0.166, 0.0616, 10_920.0, 1.25),
     ];
-    let output = sim(&["--write-cost"]);
-    let text = String::from_utf8_lossy(&output.stdout);
-    let costs = Vec::from_iter(
-        text.lines()
-            .map(|line| serde_json::from_str::<WriteCost>(line).unwrap()),
-    );
-    assert_eq!(costs.len(), measured.len(), "{output:?}");
-    for (cost, (writers, round_trip_ms, messages, syncs, rate)) in costs.iter().zip(measured) {
-        assert_eq!((cost.writers, cost.round_trip_ms), (writers, round_trip_ms));
-        let growth = [
-            cost.messages / messages,
-            cost.syncs / syncs,
-            rate / cost.writes_per_second,
-        ];
-        assert!(growth.iter().all(|growth| *growth < 1.15), "{cost:?} in\n{text}");
+    let runs = Vec::from_iter((1..=10).map(write_costs));
+    for (case, (writers, round_trip_ms, messages, syncs, rate, growth)) in measured.into_iter().enumerate() {
+        let costs = Vec::from_iter(runs.iter().map(|run| &run[case]));
+        assert_eq!(
+            (costs[0].writers, costs[0].round_trip_ms),
+            (writers, round_trip_ms)
+        );
+        let mean =
+            |read: fn(&WriteCost) -> f64| costs.iter().copied().map(read).sum::<f64>() / runs.len() as f64;
+        assert!(mean(|cost| cost.messages) < messages * growth, "{costs:#?}");
+        assert!(mean(|cost| cost.syncs) < syncs * growth, "{costs:#?}");
+        assert!(mean(|cost| cost.writes_per_second) > rate * 0.95, "{costs:#?}");
     }
 }
 
