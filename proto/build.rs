@@ -24,11 +24,9 @@ impl ServiceGenerator for Generator {
         } = &service;
         *code += &format!("#[doc(hidden)] pub enum {name}Methods {{}} impl {name}Methods {{");
         for method in &service.methods {
-            let (constant, request, response) = (
-                method.name.to_uppercase(),
-                &method.input_type,
-                &method.output_type,
-            );
+            let constant = method.name.to_uppercase();
+            let request = &method.input_type;
+            let response = &method.output_type;
             let path = format!("/{package}.{proto_name}/{}", method.proto_name);
             *code += &format!("pub const {constant}: crate::codec::Method<{request}, {response}> =");
             *code += &format!("crate::codec::Method::new({path:?});");

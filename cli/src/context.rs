@@ -29,7 +29,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(2);
 pub struct Progress(Arc<Mutex<Option<String>>>);
 
 impl Progress {
-    /// Replaces the text.
+    /// Sets the text that a timeout prints from now on.
     pub fn set(&self, text: impl Into<String>) {
         *self.0.lock() = Some(text.into());
     }
@@ -142,7 +142,8 @@ impl Context {
     /// Returns the options of such a client, with this timeout for each request.
     pub fn options_without_deadline(&self, timeout: Duration) -> ClientOptions {
         let mut options = self.options.clone();
-        (options.timeout, options.deadline) = (timeout, None);
+        options.timeout = timeout;
+        options.deadline = None;
         options.dialer = options.dialer.with_ping_interval(PING_INTERVAL);
         options
     }

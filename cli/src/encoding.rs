@@ -80,16 +80,25 @@ impl Encoding {
         (encoding, quote(&encoding.encode(key)))
     }
 
-    /// Encodes bytes for JSON: the text and the name of its encoding, which is never `auto`.
-    pub fn json(self, bytes: &[u8]) -> (String, &'static str) {
-        match self {
+    /// Encodes bytes for JSON. `Auto` and `Utf8` use base64 if the bytes are not UTF-8.
+    pub fn json(self, bytes: &[u8]) -> JsonText {
+        let (text, encoding) = match self {
             Encoding::Auto | Encoding::Utf8 => match std::str::from_utf8(bytes) {
                 Ok(text) => (text.to_owned(), Encoding::Utf8.name()),
                 Err(_) => (Encoding::Base64.encode(bytes), Encoding::Base64.name()),
             },
             Encoding::Hex | Encoding::Base64 | Encoding::Escape => (self.encode(bytes), self.name()),
-        }
+        };
+        JsonText { text, encoding }
     }
+}
+
+/// A key or value that is encoded for JSON output.
+pub struct JsonText {
+    /// The encoded bytes, without the quotes and escapes of JSON.
+    pub text: String,
+    /// Name of the encoding of `text`; never `auto`.
+    pub encoding: &'static str,
 }
 
 /// Returns `text` as one word of a shell.
@@ -221,9 +230,12 @@ mod tests {
     fn auto_prints_text_as_it_is_and_escapes_the_rest() {
         assert_eq!(Encoding::Auto.encode("caf\u{e9} \\x".as_bytes()), "caf\u{e9} \\x");
         assert_eq!(Encoding::Auto.encode(b"a\x00\xffb"), "a\\x00\\xffb");
-        assert_eq!(Encoding::Auto.json(b"a\nb"), ("a\nb".to_owned(), "utf8"));
-        assert_eq!(Encoding::Auto.json(b"\xff"), ("/w==".to_owned(), "base64"));
-        assert_eq!(Encoding::Hex.json(b"\xff"), ("ff".to_owned(), "hex"));
+        let json = Encoding::Auto.json(b"a\nb");
+        assert_eq!((json.text.as_str(), json.encoding), ("a\nb", "utf8"));
+        let json = Encoding::Auto.json(b"\xff");
+        assert_eq!((json.text.as_str(), json.encoding), ("/w==", "base64"));
+        let json = Encoding::Hex.json(b"\xff");
+        assert_eq!((json.text.as_str(), json.encoding), ("ff", "hex"));
     }
 
     #[test]

@@ -91,7 +91,6 @@ impl CliError {
         }
     }
 
-    /// Returns the exit code.
     pub fn exit(&self) -> Exit {
         match self {
             CliError::ConditionNotMet(_) => Exit::ConditionNotMet,

@@ -82,7 +82,8 @@ fn explain(error: &clap::Error) -> Option<String> {
 fn group(command: Command) -> Command {
     let mut list = String::new();
     for each in command.get_subcommands() {
-        let (name, about) = (each.get_name(), each.get_about().cloned().unwrap_or_default());
+        let name = each.get_name();
+        let about = each.get_about().cloned().unwrap_or_default();
         if let Some((_, heading)) = GROUPS.iter().find(|(first, _)| *first == name) {
             let style = command.get_styles().get_header();
             list += &format!("\n{style}{heading}:{style:#}\n");

@@ -104,7 +104,8 @@ pub fn show_list(
     key: &str,
     items: impl IntoIterator<Item = String>,
 ) -> Result<(), CliError> {
-    let (format, items) = (context.table_format(), items.into_iter());
+    let format = context.table_format();
+    let items = items.into_iter();
     let printable = |item: String| Encoding::Auto.encode(item.as_bytes());
     match format {
         Format::Json | Format::Jsonl => {
@@ -178,8 +179,11 @@ pub struct KeyJson {
 
 impl KeyJson {
     pub fn new(encoding: Encoding, key: &[u8]) -> KeyJson {
-        let (key, key_encoding) = encoding.json(key);
-        KeyJson { key, key_encoding }
+        let key = encoding.json(key);
+        KeyJson {
+            key: key.text,
+            key_encoding: key.encoding,
+        }
     }
 }
 
@@ -212,11 +216,11 @@ impl ValueJson {
                 format_bytes(value.len() as u64)
             )
         });
-        let (value, value_encoding) = value.map(|value| Encoding::Auto.json(value)).unzip();
+        let value = value.map(|value| Encoding::Auto.json(value));
         ValueJson {
             value_bytes: metadata.value_bytes.filter(|_| value.is_none()),
-            value,
-            value_encoding,
+            value_encoding: value.as_ref().map(|value| value.encoding),
+            value: value.map(|value| value.text),
             value_omitted,
             create_revision: metadata.create_revision,
             mod_revision: metadata.mod_revision,

@@ -129,9 +129,9 @@ fn main() -> ExitCode {
 }
 
 fn run_once(options: &Options) -> anyhow::Result<u8> {
-    let ran = run::run(options)?;
-    nezha_support::outln!("{}", ran.summary);
-    Ok(ran.outcome.exit_code())
+    let result = run::run(options)?;
+    nezha_support::outln!("{}", result.summary);
+    Ok(result.outcome.exit_code())
 }
 
 fn hunt(args: &BugsArgs) -> anyhow::Result<u8> {

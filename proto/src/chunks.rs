@@ -56,7 +56,7 @@ impl ChunkEncoder {
         self.append(message, field_len(len), |chunk| start_field(number, len, chunk));
     }
 
-    /// Returns the chunks.
+    /// Returns the chunks of all that was appended, in order, and adds no gRPC prefix.
     pub fn finish(mut self) -> Vec<Bytes> {
         self.end_chunk();
         self.chunks
@@ -64,7 +64,8 @@ impl ChunkEncoder {
 
     /// Returns the chunks of one gRPC message with the fields of `message` and the appended ones.
     pub fn finish_message(self, message: &impl Message) -> Vec<Bytes> {
-        let (mut head, mut chunks) = (Vec::new(), self.finish());
+        let mut head = Vec::new();
+        let mut chunks = self.finish();
         start_message(
             message.encoded_len() + chunks.iter().map(Bytes::len).sum::<usize>(),
             &mut head,
@@ -76,7 +77,8 @@ impl ChunkEncoder {
 
     /// Like [`Self::finish_message`], but the gRPC message has all this in its only field, with this number.
     pub fn finish_nested_message(self, number: u32, message: &impl Message) -> Vec<Bytes> {
-        let (mut head, mut chunks) = (Vec::new(), self.finish());
+        let mut head = Vec::new();
+        let mut chunks = self.finish();
         let len = message.encoded_len() + chunks.iter().map(Bytes::len).sum::<usize>();
         start_message(field_len(len), &mut head);
         start_field(number, len, &mut head);
@@ -160,7 +162,9 @@ pub fn encode_stream<M: EncodeChunks, E>(
 ) -> impl Stream<Item = Result<Bytes, E>> {
     let mut messages = Box::pin(messages.fuse());
     let batches = stream::poll_fn(move |cx| {
-        let (mut batch, mut bytes, mut error) = (Vec::new(), 0, None);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
+        let mut error = None;
         while bytes < BATCH_BYTES && error.is_none() {
             match messages.poll_next_unpin(cx) {
                 Poll::Ready(Some(Ok(message))) => {
@@ -194,7 +198,8 @@ impl EncodeChunks for Row {
 impl EncodeChunks for KeyValue {
     fn encode_fields(mut self, encoder: &mut ChunkEncoder) {
         // The JSON gateway keeps the order of the fields.
-        let (value, lease) = (take(&mut self.value), take(&mut self.lease));
+        let value = take(&mut self.value);
+        let lease = take(&mut self.lease);
         encoder.copy(&self).value(5, value);
         encoder.copy(&Self {
             lease,

@@ -15,7 +15,7 @@ impl Default for KeysHash {
 }
 
 impl KeysHash {
-    /// Adds the next key.
+    /// Adds a key with its value, revisions, version and lease. The hash depends on the order of the calls.
     pub fn add(&mut self, pair: &KeyValue) {
         let numbers = [
             pair.key.len() as i64,

@@ -56,10 +56,10 @@ impl Catalog {
 
     /// Also returns the other files of the folder.
     async fn list(target: &Target) -> Result<(Catalog, Vec<ObjectMeta>), BackupError> {
-        let (chains, others) = target.list_root().await?;
+        let root = target.list_root().await?;
         let mut catalog = Catalog::new(target, Vec::new());
-        catalog.owners = target.owners(&chains, &others).await?;
-        for chain in chains {
+        catalog.owners = target.owners(&root).await?;
+        for chain in root.chains {
             let mut listed = Catalog::new(target, target.list_chain(&chain).await?).files;
             if spans_of(&listed, &[]).iter().any(|span| span.is_broken) {
                 // The listing of a folder is not atomic: it may have a new file without its predecessor.
@@ -77,7 +77,7 @@ impl Catalog {
             }
             catalog.add(listed);
         }
-        Ok((catalog, others))
+        Ok((catalog, root.files))
     }
 
     fn add(&mut self, mut files: Vec<BackupFile>) {
@@ -211,7 +211,8 @@ impl Catalog {
     }
 
     fn missing_after(&self, span: &Span<'_>, what: &'static str) -> BackupError {
-        let (file, revision) = (self.target.name_of(span.last()), span.last().end().revision);
+        let file = self.target.name_of(span.last());
+        let revision = span.last().end().revision;
         BackupError::MissingFiles { file, revision, what }
     }
 
@@ -291,7 +292,8 @@ impl Catalog {
 
     /// Uses the only stretch whose times pass through `time_ms`.
     fn plan_time(&self, spans: &[Span<'_>], time_ms: u64) -> Result<Vec<BackupFile>, BackupError> {
-        let (mut found, mut earlier) = (Vec::new(), Vec::new());
+        let mut found = Vec::new();
+        let mut earlier = Vec::new();
         for span in spans {
             for stretch in span.stretches() {
                 let (start, end) = (stretch[0].end(), stretch[stretch.len() - 1].end());
@@ -323,7 +325,8 @@ impl Catalog {
     fn lacks(&self, earlier: Option<(&Span<'_>, &LogPosition)>) -> BackupError {
         let mut nearest = "all its states are newer".to_owned();
         if let Some((span, end)) = earlier {
-            let (revision, time) = (end.revision, format_time(end.time_ms));
+            let revision = end.revision;
+            let time = format_time(end.time_ms);
             nearest = format!("the newest state before it is revision {revision} at {time}");
             if end.index < span.last().end().index {
                 nearest += ", and then the clock has jumped";

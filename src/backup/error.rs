@@ -6,7 +6,7 @@ pub enum BackupError {
     /// The target cannot be used, or lacks the requested state. A retry does not help.
     #[error("{target}: {reason}")]
     Invalid {
-        /// The target.
+        /// Path or URL of the target, as the user has given it.
         target: String,
         /// The problem and the next step.
         reason: String,
@@ -41,7 +41,7 @@ pub enum BackupError {
          choose another target"
     )]
     OtherCluster {
-        /// The target.
+        /// Path or URL of the target, as the user has given it.
         target: String,
         /// Id of its cluster.
         owner: u64,

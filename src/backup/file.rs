@@ -100,7 +100,7 @@ pub struct IndexHash {
     /// Log index of the hashed state.
     #[prost(uint64, tag = "1")]
     pub applied_index: u64,
-    /// The hash.
+    /// The SHA-256 that the call `Hash` returns with `keys_only`.
     #[prost(bytes = "bytes", tag = "2")]
     pub hash: Bytes,
 }
@@ -112,7 +112,9 @@ impl Header {
             chain, after, end, ..
         } = self;
         let (kind, after) = after.map_or(("snapshot", 0), |after| ("log", after));
-        let (index, revision, time_ms) = (end.index, end.revision, end.time_ms);
+        let index = end.index;
+        let revision = end.revision;
+        let time_ms = end.time_ms;
         format!("{chain}/{kind}-{after:012}-{index:012}-{revision}-{time_ms}{EXTENSION}")
     }
 
@@ -140,7 +142,7 @@ impl Header {
 #[derive(Clone, Debug)]
 pub struct BackupFile {
     pub(crate) path: Path,
-    /// Its length.
+    /// Length of the file in the target, in bytes.
     pub bytes: u64,
     /// Its header. A listing has only the fields that the path states.
     pub header: Header,
@@ -148,7 +150,8 @@ pub struct BackupFile {
 
 impl BackupFile {
     pub(crate) fn new(meta: ObjectMeta, header: Header) -> BackupFile {
-        let (path, bytes) = (meta.location, meta.size);
+        let path = meta.location;
+        let bytes = meta.size;
         BackupFile { path, bytes, header }
     }
 
@@ -163,20 +166,31 @@ impl BackupFile {
     }
 }
 
+/// The contents of the top folder of a target.
+pub(crate) struct RootListing {
+    /// Names of the folders that are chains.
+    pub(crate) chains: Vec<String>,
+    /// The files outside of all folders, such as single backups and OWNER.
+    pub(crate) files: Vec<ObjectMeta>,
+}
+
 impl Target {
-    /// Returns the names of the chains, and the files in the target itself. Omits other folders, such as
-    /// lost+found.
-    pub(crate) async fn list_root(&self) -> Result<(Vec<String>, Vec<ObjectMeta>), BackupError> {
+    /// Lists the top folder. Omits folders that are not chains, such as lost+found.
+    pub(crate) async fn list_root(&self) -> Result<RootListing, BackupError> {
         let listing = self.store.list_with_delimiter(Some(&self.root)).await?;
         let names = listing.common_prefixes.iter().filter_map(Path::filename);
         let chains = names.filter(|name| cluster_of(name).is_some());
-        Ok((chains.map(str::to_owned).collect(), listing.objects))
+        Ok(RootListing {
+            chains: chains.map(str::to_owned).collect(),
+            files: listing.objects,
+        })
     }
 
     /// Returns the files of a chain, in no order.
     pub(crate) async fn list_chain(&self, chain: &str) -> Result<Vec<BackupFile>, BackupError> {
         self.check_not_linked(chain)?;
-        let (mut listing, mut files) = (self.store.list(Some(&self.join(chain))), Vec::new());
+        let mut listing = self.store.list(Some(&self.join(chain)));
+        let mut files = Vec::new();
         while let Some(meta) = listing.try_next().await? {
             let header = meta
                 .location

@@ -104,11 +104,11 @@ impl Drop for FileWriter {
 /// A verified part of a file.
 #[derive(Debug, PartialEq)]
 pub enum Item {
-    /// A data frame.
+    /// The next bytes of a snapshot, or log entries.
     Data {
         /// Offset of the frame in the file.
         offset: u64,
-        /// Its content.
+        /// Payload of the frame, after decompression.
         data: Bytes,
     },
     /// The end of the file.
@@ -198,7 +198,8 @@ impl FileReader {
     async fn frame(&mut self) -> Result<(u8, Bytes), BackupError> {
         self.frame_offset = self.read_bytes;
         let mut start = self.take_verified(5).await?;
-        let (kind, len) = (start.get_u8(), start.get_u32_le() as usize);
+        let kind = start.get_u8();
+        let len = start.get_u32_le() as usize;
         if len > PAYLOAD_BYTES_MAX {
             return Err(self.corrupt(format!("frame too large: {len} bytes, limit {PAYLOAD_BYTES_MAX}")));
         }

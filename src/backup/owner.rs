@@ -3,10 +3,10 @@
 //! It is the cluster of the newest chain, or else of the newest single backup, until an operator lets another
 //! cluster adopt the target. The file OWNER then has the id of each owner in one line, the current one last.
 
-use object_store::{ObjectMeta, ObjectStoreExt};
+use object_store::ObjectStoreExt;
 
 use crate::error::BackupError;
-use crate::file::{EXTENSION, cluster_of};
+use crate::file::{EXTENSION, RootListing, cluster_of};
 use crate::target::Target;
 
 const OWNER: &str = "OWNER";
@@ -36,12 +36,9 @@ impl Owners {
 }
 
 impl Target {
-    /// Takes the result of [`Target::list_root`].
-    pub(crate) async fn owners(
-        &self,
-        chains: &[String],
-        files: &[ObjectMeta],
-    ) -> Result<Owners, BackupError> {
+    /// Returns the owners, from the names in `root` and from the file OWNER.
+    pub(crate) async fn owners(&self, root: &RootListing) -> Result<Owners, BackupError> {
+        let RootListing { chains, files } = root;
         let names = files.iter().filter_map(|meta| meta.location.filename());
         let singles = names.filter_map(|name| Some((false, name.strip_suffix(EXTENSION)?)));
         let mut names = Vec::from_iter(singles.chain(chains.iter().map(|name| (true, name.as_str()))));
@@ -68,8 +65,8 @@ impl Target {
 
     /// Checks that the cluster `cluster_id` may write to this folder. Errors: `OtherCluster`.
     pub async fn check_owner(&self, cluster_id: u64) -> Result<(), BackupError> {
-        let (chains, files) = self.list_root().await?;
-        self.check_among(&self.owners(&chains, &files).await?, cluster_id)
+        let root = self.list_root().await?;
+        self.check_among(&self.owners(&root).await?, cluster_id)
     }
 
     pub(crate) fn check_among(&self, owners: &Owners, found: u64) -> Result<(), BackupError> {
@@ -85,11 +82,11 @@ impl Target {
 
     /// Makes `cluster_id` the owner of this folder. Returns the previous owner. Deletes no file.
     pub async fn adopt(&self, cluster_id: u64) -> Result<Option<u64>, BackupError> {
-        let (chains, files) = self.list_root().await?;
-        if chains.is_empty() && files.is_empty() {
+        let root = self.list_root().await?;
+        if root.chains.is_empty() && root.files.is_empty() {
             return Err(self.invalid("no backup found, so any cluster may write there. Next: check the path"));
         }
-        let mut owners = self.owners(&chains, &files).await?;
+        let mut owners = self.owners(&root).await?;
         let previous = owners.clusters.last().copied();
         owners.push(cluster_id);
         let lines = String::from_iter(owners.clusters.iter().map(|id| format!("{id:016x}\n")));

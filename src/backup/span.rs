@@ -55,7 +55,8 @@ impl<'c> Span<'c> {
     /// Returns the files that restore the state at `time_ms`, if the times of `stretch` pass through it.
     pub(crate) fn files_at(&self, stretch: &[&BackupFile], time_ms: u64) -> Option<Vec<BackupFile>> {
         let position = stretch.iter().position(|file| file.end().time_ms >= time_ms)?;
-        let (last, previous) = (stretch[position].end(), stretch[position.saturating_sub(1)].end());
+        let last = stretch[position].end();
+        let previous = stretch[position.saturating_sub(1)].end();
         if position == 0 && (last.time_ms > time_ms || !stretch[0].is_snapshot()) {
             return None;
         }

@@ -24,7 +24,7 @@ use crate::file::BackupFile;
 const PART_BYTES_MIN: u64 = 8 << 20;
 /// S3 allows 10,000 parts. The margin is for a low estimate of the length.
 const PARTS_MAX: u64 = 4000;
-/// Length of one read.
+/// Length of each request of a download, in bytes.
 const PIECE_BYTES: u64 = 4 << 20;
 /// Number of concurrent requests for one file.
 const REQUESTS_MAX: usize = 2;
@@ -73,7 +73,8 @@ impl Target {
     fn parse(text: &str) -> Result<Target, Box<dyn std::error::Error>> {
         let (store, root, local_path): (Arc<dyn ObjectStore>, _, _) = match text.split_once("://") {
             None => {
-                let (store, path) = (LocalFileSystem::new().with_fsync(true), resolve(text.as_ref())?);
+                let store = LocalFileSystem::new().with_fsync(true);
+                let path = resolve(text.as_ref())?;
                 (Arc::new(store), Path::from_absolute_path(&path)?, Some(path))
             }
             Some(("s3", rest)) => {
@@ -208,7 +209,9 @@ impl Target {
     }
 
     pub(crate) fn download(&self, file: &BackupFile) -> BoxStream<'static, Result<Bytes, BackupError>> {
-        let (target, path, len) = (self.clone(), file.path.clone(), file.bytes);
+        let target = self.clone();
+        let path = file.path.clone();
+        let len = file.bytes;
         // Tasks, so that requests continue while the stream is not polled.
         let reads = stream::iter((0..len).step_by(PIECE_BYTES as usize)).map(move |start| {
             tokio::spawn(

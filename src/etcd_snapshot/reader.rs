@@ -32,7 +32,7 @@ pub struct EtcdSnapshot {
     pub value_bytes_max: usize,
     /// In ascending order of their unsigned ids.
     pub leases: Vec<Lease>,
-    /// Users and roles.
+    /// Users, roles, and whether authentication is on.
     pub auth: Auth,
     /// Whether the file ends with a SHA-256. A copy from etcd's data directory has none.
     pub has_checksum: bool,
@@ -100,13 +100,16 @@ fn decode<M: Message + Default>(row: &StoredElement) -> Result<M, Error> {
     M::decode(row.value.clone()).map_err(|error| corrupt(row.page, error.to_string()))
 }
 
-fn decode_revision(page: u64, bytes: &[u8]) -> Result<(i64, bool), Error> {
+fn decode_revision(page: u64, bytes: &[u8]) -> Result<RevisionKey, Error> {
     parse_revision_key(bytes).ok_or_else(|| corrupt(page, "invalid revision"))
 }
 
 /// Decodes a row of the bucket of the keys, and returns whether it is a put.
 fn decode_change(row: &StoredElement) -> Result<(KeyValue, bool), Error> {
-    let (revision, is_tombstone) = decode_revision(row.page, &row.key)?;
+    let RevisionKey {
+        revision,
+        is_tombstone,
+    } = decode_revision(row.page, &row.key)?;
     let mut change: KeyValue = decode(row)?;
     let is_put = !is_tombstone && !row.value.is_empty();
     let is_valid_put = !change.key.is_empty()
@@ -122,7 +125,8 @@ fn decode_change(row: &StoredElement) -> Result<(KeyValue, bool), Error> {
 fn find_live_rows(database: &Database) -> Result<(Vec<LiveRow>, i64), Error> {
     // A random hash of 128 bits replaces each key, so that the memory does not depend on its length.
     let hasher = RandomState::new();
-    let (mut by_key, mut revision) = (HashMap::new(), 1);
+    let mut by_key = HashMap::new();
+    let mut revision = 1;
     for (number, row) in database.bucket(KEYS)?.enumerate() {
         let (change, is_put) = decode_change(&row?)?;
         revision = change.mod_revision.max(revision);
@@ -152,7 +156,7 @@ fn compacted_revision(database: &Database) -> Result<i64, Error> {
     for row in database.bucket(META)? {
         let row = row?;
         if COMPACTED_KEYS.iter().any(|key| row.key == key) {
-            revision = decode_revision(row.page, &row.value)?.0.max(revision);
+            revision = decode_revision(row.page, &row.value)?.revision.max(revision);
         }
     }
     Ok(revision)
@@ -181,7 +185,8 @@ fn check_names(database: &Database) -> Result<(), Error> {
             // A row has its name twice. If the copies differ, the row is corrupt.
             if std::str::from_utf8(&row.key).is_err() && decode::<RawName>(&row)?.name == row.key {
                 verify_checksum(database)?;
-                let (name, page) = (row.key.escape_ascii().to_string(), row.page);
+                let name = row.key.escape_ascii().to_string();
+                let page = row.page;
                 return Err(Error::NameNotUtf8 { kind, name, page });
             }
         }
@@ -210,7 +215,8 @@ fn read_auth(database: &Database) -> Result<Auth, Error> {
 
 /// Verifies the SHA-256 after the last page, and returns whether there is one.
 fn verify_checksum(Database { source, layout, .. }: &Database) -> Result<bool, Error> {
-    let (size, page_bytes) = (source.size()?, layout.page_bytes as u64);
+    let size = source.size()?;
+    let page_bytes = layout.page_bytes as u64;
     let pages = size.checked_div(page_bytes).unwrap_or(0);
     let end = pages.saturating_mul(page_bytes);
     if end == size {
@@ -218,7 +224,8 @@ fn verify_checksum(Database { source, layout, .. }: &Database) -> Result<bool, E
     }
     let is_complete = size.saturating_sub(end) == SHA256_OUTPUT_LEN as u64;
     ensure(is_complete, pages, "the file is truncated, or has extra bytes")?;
-    let (mut hash, mut buffer) = (Context::new(&SHA256), Vec::new());
+    let mut hash = Context::new(&SHA256);
+    let mut buffer = Vec::new();
     for offset in (0..end).step_by(READ_BYTES as usize) {
         buffer.resize(READ_BYTES.min(end.saturating_sub(offset)) as usize, 0);
         source.fill(&mut buffer, offset)?;

@@ -59,7 +59,7 @@ pub struct Auth {
     pub roles: Vec<Role>,
 }
 
-/// A user.
+/// A row of the bucket `authUsers`.
 #[derive(Clone, PartialEq, prost::Message)]
 #[prost(skip_debug)]
 pub struct User {
@@ -84,7 +84,7 @@ impl std::fmt::Debug for User {
     }
 }
 
-/// A role.
+/// A row of the bucket `authRoles`: a named list of permissions.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Role {
     /// Not empty.
@@ -107,9 +107,20 @@ pub fn revision_key(revision: i64, position: i64, is_tombstone: bool) -> Vec<u8>
     [&revision.to_be_bytes()[..], b"_", &position.to_be_bytes(), mark].concat()
 }
 
-/// Returns the revision, and whether the key is that of a tombstone; `None` if it is invalid.
-pub fn parse_revision_key(key: &[u8]) -> Option<(i64, bool)> {
+/// A decoded revision key, without the position within the revision.
+pub struct RevisionKey {
+    /// In the bucket of the keys: the revision of the change.
+    pub revision: i64,
+    /// Whether the key ends with 't', which marks a delete.
+    pub is_tombstone: bool,
+}
+
+/// Decodes a revision key. Returns `None` if it is invalid.
+pub fn parse_revision_key(key: &[u8]) -> Option<RevisionKey> {
     let (revision, rest) = key.split_first_chunk()?;
     let mark = rest.strip_prefix(b"_")?.get(size_of::<i64>()..)?;
-    matches!(mark, b"" | b"t").then_some((i64::from_be_bytes(*revision), !mark.is_empty()))
+    matches!(mark, b"" | b"t").then_some(RevisionKey {
+        revision: i64::from_be_bytes(*revision),
+        is_tombstone: !mark.is_empty(),
+    })
 }

@@ -96,7 +96,8 @@ impl Sorter {
         let capacity = self.run_bytes.div_ceil(self.runs.len());
         let open = |run: &Range<u64>| BufReader::with_capacity(capacity, Run(file, run.clone()));
         let mut runs = Vec::from_iter(self.runs.iter().map(open));
-        let (mut heads, mut record) = (BinaryHeap::new(), Vec::new());
+        let mut heads = BinaryHeap::new();
+        let mut record = Vec::new();
         for (number, run) in runs.iter_mut().enumerate() {
             heads.push(Reverse((u64::from_le_bytes(read_array(run)?), number)));
         }

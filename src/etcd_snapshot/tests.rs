@@ -60,7 +60,9 @@ fn random_histories_keep_their_last_state() {
         let lease = |id| Lease { id, ttl: 60 };
         let leases = Vec::from_iter((1..rng.random_range(1..300)).chain([-1]).map(lease));
         let auth = auth(rng.random_range(0..40));
-        let (mut changes, mut revision, mut live) = (Vec::new(), 2, BTreeMap::new());
+        let mut changes = Vec::new();
+        let mut revision = 2;
+        let mut live = BTreeMap::new();
         for _ in 0..rng.random_range(0..2000) >> rng.random_range(0..10) {
             revision += rng.random_range(0..3);
             let value_len = rng.random_range(0..40_000_usize) >> rng.random_range(0..18);
@@ -196,7 +198,8 @@ fn a_name_that_is_not_utf8_is_not_corruption() {
     auth.users[0].roles = vec!["role?".into()];
     auth.roles[0].name = "role?".into();
     for kind in ["user", "role"] {
-        let (mut file, name) = (to_bytes(2, &[], &[], &auth), format!("{kind}?"));
+        let mut file = to_bytes(2, &[], &[], &auth);
+        let name = format!("{kind}?");
         while let Some(at) = file.windows(5).position(|bytes| bytes == name.as_bytes()) {
             file[at + 4] = 0xff;
         }
@@ -212,7 +215,8 @@ fn a_name_that_is_not_utf8_is_not_corruption() {
 
 #[test]
 fn the_newer_meta_page_is_current() {
-    let (mut file, other) = (without_checksum(file_with(3)), file_with(9));
+    let mut file = without_checksum(file_with(3));
+    let other = file_with(9);
     file[..PAGE].copy_from_slice(&other[..PAGE]);
     assert_eq!(EtcdSnapshot::open(file.clone()).unwrap().key_count, 3);
     file[..2 * PAGE].rotate_left(PAGE);

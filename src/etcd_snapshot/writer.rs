@@ -53,13 +53,12 @@ impl<'a> Writer<'a> {
     }
 
     pub(crate) fn measure_with(page_bytes: usize) -> io::Result<Self> {
-        let (pages, root) = (0, 0);
         Self::start(
             Output(None),
             Layout {
                 page_bytes,
-                pages,
-                root,
+                pages: 0,
+                root: 0,
             },
         )
     }
@@ -164,7 +163,9 @@ impl<'a> Writer<'a> {
 
 /// Returns a file with pages of 512 bytes, for tests. Panics if `revision` is below that of a key.
 pub fn to_bytes(revision: i64, keys: &[KeyValue], leases: &[Lease], auth: &Auth) -> Vec<u8> {
-    let (mut keys, mut leases, mut file) = (keys.to_vec(), leases.to_vec(), Vec::new());
+    let mut keys = keys.to_vec();
+    let mut leases = leases.to_vec();
+    let mut file = Vec::new();
     keys.sort_by_key(|put| put.mod_revision);
     leases.sort_by_key(|lease| lease.id.cast_unsigned());
     let fill = |mut writer: Writer<'_>| {

@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 /// Interval of reports about the progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Error of a restore.
+/// Error that ends `--restore-from` or `kvd check-backup`.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// The backup cannot be read, or lacks the requested state.
@@ -42,7 +42,8 @@ pub fn restore(
 ) -> Result<(), RestoreError> {
     let report = |percent| tracing::info!(from = target, percent, "restoring a backup");
     report(0);
-    let (target, point) = (Target::new(target)?, options.point());
+    let target = Target::new(target)?;
+    let point = options.point();
     let catalog = Handle::current().block_on(Catalog::read(&target))?;
     for error in catalog.bad_files() {
         tracing::warn!(%error, "file cannot be restored");
@@ -51,7 +52,8 @@ pub fn restore(
     let mut reader = BackupReader::new(&target, &files, &report);
     reader.install_snapshot(&mut store)?;
     reader.replay_log(&mut store, point, u64::MAX)?;
-    let (state, end) = (store.store.index().state(), files[files.len() - 1].end());
+    let state = store.store.index().state();
+    let end = files[files.len() - 1].end();
     let time_ms = match point {
         RestorePoint::Revision(revision) if revision != state.revision => {
             let reason = format!(

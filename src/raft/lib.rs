@@ -24,13 +24,13 @@ mod timing;
 mod types;
 
 pub use handle::RaftHandle;
-pub use handle::status::{MemberInfo, RaftStatus};
+pub use handle::status::{FollowerSpace, MemberInfo, RaftStatus};
 pub use leadership::rank::UnfitReason;
 pub use log::conflict::EXIT_CONFLICT;
 pub use log::offline_store::OfflineStore;
 pub use log::writer::EXIT_LOG_FAILED;
 pub use network::links::LinkStatus;
-pub use network::{EXIT_REFUSED, PeerIdentity, PeerServer, call_stream};
+pub use network::{AdvertisedAddrs, EXIT_REFUSED, PeerIdentity, PeerServer, call_stream};
 pub use openraft::ServerState;
 pub use settings::RaftSettings;
 pub use snapshot::{ChunkWriter, IncomingSnapshot, SnapshotRefusal, SnapshotStep, TransferLimits};
@@ -41,7 +41,7 @@ pub use state_machine::recent_writes::WriteOutcome;
 pub use timing::Timing;
 pub use types::codec::{decode_entries, encode_entries};
 pub use types::errors::{AdminError, EXIT_DATA_REFUSED, ReadError, StartError, WriteError};
-pub use types::{MemberAddrs, NodeId, addr_problem};
+pub use types::{KnownLeader, MemberAddrs, NodeId, addr_problem};
 
 #[cfg(feature = "testing")]
 mod planted_bugs;

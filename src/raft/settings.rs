@@ -5,7 +5,7 @@ use openraft::{Config, ConfigError, SnapshotPolicy};
 use super::state_machine::FlushPolicy;
 use super::timing::Timing;
 
-/// Raft settings of a node.
+/// The options of one member for [`RaftHandle::start`](crate::RaftHandle::start).
 #[derive(Debug, Clone)]
 pub struct RaftSettings {
     /// Heartbeat interval and election timeout.

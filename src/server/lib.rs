@@ -34,7 +34,7 @@ pub use http::ui::StatusPage;
 pub use memory::{Accountant, SCAN_THREADS_MAX};
 pub use node_state::{NodeState, Phase, StartPhase};
 pub use port::connection::port_service;
-pub use port::limits::{METRICS_PORT, port_limits};
+pub use port::limits::{LimitsByPort, METRICS_PORT, port_limits};
 pub use port::listener::PortServer;
 pub use port::peer_port::{DirContents, PeerPort};
 pub use port::router::{AddresseeCheck, PeerRouter, Router};

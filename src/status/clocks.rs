@@ -31,9 +31,18 @@ impl ClockOffset {
     }
 }
 
-/// Returns position, difference and warning for each clock that differs from the median. `None` stands for an
-/// unreachable member.
-pub fn differing_clocks(clocks: &[Option<ClockOffset>]) -> Vec<(usize, i64, String)> {
+/// A clock that differs from the median of all clocks.
+pub struct DifferingClock {
+    /// Position in the argument of [`differing_clocks`].
+    pub position: usize,
+    /// How far the clock is at least ahead of the median; negative if it is behind.
+    pub difference_ms: i64,
+    /// The difference and the next step, for the warnings of its member.
+    pub warning: String,
+}
+
+/// Returns the clocks that differ from the median. `None` stands for an unreachable member.
+pub fn differing_clocks(clocks: &[Option<ClockOffset>]) -> Vec<DifferingClock> {
     let mut sorted: Vec<ClockOffset> = clocks.iter().flatten().copied().collect();
     sorted.sort_by_key(|clock| clock.min);
     // Of two medians, the clock of this machine selects the nearer one.
@@ -45,12 +54,16 @@ pub fn differing_clocks(clocks: &[Option<ClockOffset>]) -> Vec<(usize, i64, Stri
         .min_by_key(|clock| clock.min.unsigned_abs())
         .copied()
         .unwrap_or_default();
-    let differing = |(at, clock): (usize, &Option<ClockOffset>)| {
+    let differing = |(position, clock): (usize, &Option<ClockOffset>)| {
         let difference = (*clock)?.ahead_of(median);
         let time = humantime::format_duration(Duration::from_secs(difference.unsigned_abs() / 1000));
         let direction = if difference > 0 { "ahead of" } else { "behind" };
         let warning = format!("its clock is {time} {direction} the others: synchronize the clocks");
-        (difference.abs() > DIFFERENCE_MAX_MS).then_some((at, difference, warning))
+        (difference.abs() > DIFFERENCE_MAX_MS).then_some(DifferingClock {
+            position,
+            difference_ms: difference,
+            warning,
+        })
     };
     clocks.iter().enumerate().filter_map(differing).collect()
 }
@@ -68,7 +81,8 @@ mod tests {
             })
         };
         let found = differing_clocks(&Vec::from_iter(bounds.iter().map(clock).chain([None])));
-        found.into_iter().map(|(at, ms, _)| (at, ms / 1000)).collect()
+        let in_seconds = |clock: DifferingClock| (clock.position, clock.difference_ms / 1000);
+        found.into_iter().map(in_seconds).collect()
     }
 
     #[test]

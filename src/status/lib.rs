@@ -15,7 +15,7 @@ use nezha_api::v1::{ClientConnection, ClientsResponse};
 pub use clocks::ClockOffset;
 pub use format::{cluster_id, corruption, format_bytes};
 pub use problem::{Problem, ProblemKind};
-pub use report::{EndpointStatus, MemberReport, NoStatus, Report};
+pub use report::{EndpointStatus, MemberReport, MemberResponse, NoStatus, Report};
 
 /// Returns the connections of `after`, with calls and bytes per second since `before` instead of totals.
 pub fn client_rates(before: &ClientsResponse, after: &ClientsResponse) -> Vec<ClientConnection> {

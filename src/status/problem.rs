@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-/// The kind of a problem.
+/// The class of a [`Problem`]. JSON has the name of the variant in snake case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
@@ -129,11 +129,11 @@ impl ProblemKind {
 /// A problem of the cluster or of one member.
 #[derive(Clone, Debug, Serialize)]
 pub struct Problem {
-    /// Its kind.
+    /// Selects the advice. Each kind except [`ProblemKind::Warning`] makes the cluster unhealthy.
     pub kind: ProblemKind,
     /// Name of the member, or its endpoint if the name is unknown. `None`: the whole cluster.
     pub member: Option<String>,
-    /// What is wrong.
+    /// What is wrong, for people to read. For a problem of the whole cluster, it is the summary.
     pub text: String,
     /// What to do, with commands in backticks. Empty for a warning.
     pub advice: &'static str,

@@ -17,7 +17,7 @@ const LEAD: Duration = Duration::from_millis(250);
 /// Interval between the two samples that measure the apply rate.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The response of one member.
+/// The hash of one member, or why it has returned none.
 pub type HashResult = Result<HashResponse, ClientError>;
 
 /// The replicas that [`hash_at_common_index`] compares.
@@ -75,14 +75,23 @@ pub struct Comparer {
     pub members: Vec<Addressee>,
 }
 
+/// Identifies a member across clusters.
+#[derive(Clone, Copy, Debug)]
+pub struct MemberIdentity {
+    /// The cluster id in the headers of the member's responses.
+    pub cluster_id: u64,
+    /// The member's id in the Raft membership, which is unique only within its cluster.
+    pub member_id: u64,
+}
+
 /// A member that a tool calls. Its address may be wrong, or belong to several members.
 #[derive(Clone, Debug)]
 pub struct Addressee {
-    /// The ids of its cluster and of the member. With `None`, only its name is checked.
-    pub ids: Option<(u64, u64)>,
-    /// Name of the member.
+    /// The only member that may serve the calls. With `None`, only its name is checked.
+    pub ids: Option<MemberIdentity>,
+    /// The name that [`Addressee::check`] expects in each response.
     pub name: String,
-    /// Its client address.
+    /// The address to which the calls go unless `via` is set, `host:port`.
     pub endpoint: String,
     /// The endpoint that relays the calls, if they do not go to the client address.
     pub via: Option<String>,
@@ -92,7 +101,10 @@ impl Addressee {
     /// Returns the `member` of the list that came with `header`.
     pub fn new(header: &ResponseHeader, member: &Member) -> Self {
         Self {
-            ids: Some((header.cluster_id, member.id)),
+            ids: Some(MemberIdentity {
+                cluster_id: header.cluster_id,
+                member_id: member.id,
+            }),
             name: member.name.clone(),
             endpoint: member.client_endpoint.clone(),
             via: None,
@@ -102,14 +114,14 @@ impl Addressee {
     /// Returns a clone of `client` whose maintenance calls go to this member.
     pub fn client(&self, client: &Client) -> Client {
         match self.ids {
-            Some((cluster_id, member_id)) => client.for_member(cluster_id, member_id, self.via.clone()),
+            Some(ids) => client.for_member(ids.cluster_id, ids.member_id, self.via.clone()),
             None => client.clone(),
         }
     }
 
     /// Checks that a response with `header` and `name` is from this member. Errors: `WrongMember`.
     pub fn check(&self, header: &ResponseHeader, name: &str) -> Result<(), ClientError> {
-        let found = if self.ids.is_some_and(|(id, _)| id != header.cluster_id) {
+        let found = if self.ids.is_some_and(|ids| ids.cluster_id != header.cluster_id) {
             "a member of another cluster"
         } else if name != self.name {
             name
@@ -124,7 +136,7 @@ impl Addressee {
     }
 }
 
-/// Result of a comparison.
+/// Whether the members have the same hash: the result of [`compare_hashes`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HashComparison {
     /// All members have the same hash.

@@ -9,20 +9,31 @@ use super::problem::{Problem, ProblemKind};
 /// The result of [`Client::service_status`](nezha_client::Client::service_status) at one endpoint.
 #[derive(Debug)]
 pub struct EndpointStatus {
-    /// Client address.
+    /// Client address, as the user has given it or as the list of members has it.
     pub endpoint: String,
     /// The member that was asked; `None` if only the endpoint is known.
     pub member_id: Option<u64>,
     /// The endpoint that has relayed the call.
     pub via: Option<String>,
     /// The response, or why there is none.
-    pub result: Result<(ResponseHeader, StatusResponse, ClockOffset), NoStatus>,
+    pub result: Result<MemberResponse, NoStatus>,
+}
+
+/// The response of a member to the request for its status.
+#[derive(Debug)]
+pub struct MemberResponse {
+    /// Identifies the member that has responded, its cluster and its term.
+    pub header: ResponseHeader,
+    /// The rest of the response. The report does not read its field `header`.
+    pub status: StatusResponse,
+    /// How far the clock of the member is ahead of the clock of this machine.
+    pub clock: ClockOffset,
 }
 
 /// Why an endpoint has not returned its status.
 #[derive(Debug)]
 pub enum NoStatus {
-    /// The call has failed.
+    /// The call has failed, with this cause.
     Failed(String),
     /// The member has responded that it does not serve yet, and why.
     Waiting(String),
@@ -48,27 +59,27 @@ pub struct Report {
 /// The state of one member.
 #[derive(Debug, Default)]
 pub struct MemberReport {
-    /// 0 if unknown.
+    /// The member's id in the Raft membership; 0 if unknown.
     pub id: u64,
-    /// `?` if unknown.
+    /// Name from its response, or else from the list of members; `?` if unknown.
     pub name: String,
-    /// Client address.
+    /// Client address from [`EndpointStatus::endpoint`]; empty for an unstarted member.
     pub endpoint: String,
     /// The endpoint that has relayed its response; `None` if it has responded at its client address.
     pub via: Option<String>,
-    /// Whether it has responded.
+    /// Whether it has returned its status. False for a member that is waiting.
     pub reachable: bool,
     /// Its role in Raft, `read-replica`, `unstarted`, `waiting` or `unreachable`.
     pub role: &'static str,
     /// `None` if it is not in the list of members.
     pub voter: Option<bool>,
-    /// Its Raft term.
+    /// The Raft term in the header of its response; 0 without a response.
     pub term: u64,
     /// Number of log entries that it has not applied.
     pub lag: Option<u64>,
     /// How far its clock is ahead of the others; `None` if it agrees with them.
     pub clock_difference_ms: Option<i64>,
-    /// Problems that make the cluster unhealthy.
+    /// Kind and text of each problem that makes the cluster unhealthy.
     pub errors: Vec<(ProblemKind, String)>,
     /// Its response, with an additional warning if its clock differs. Empty if it is unreachable.
     pub status: StatusResponse,
@@ -80,8 +91,9 @@ impl Report {
     pub fn new(members: &[Member], statuses: Vec<EndpointStatus>) -> Report {
         let cluster_id = statuses
             .iter()
-            .find_map(|status| Some(status.result.as_ref().ok()?.0.cluster_id));
-        let (mut reports, mut is_mixed) = (Vec::<MemberReport>::new(), false);
+            .find_map(|status| Some(status.result.as_ref().ok()?.header.cluster_id));
+        let mut reports = Vec::<MemberReport>::new();
+        let mut is_mixed = false;
         for status in statuses {
             let report = MemberReport::new(status, members, cluster_id);
             is_mixed |= report.has(ProblemKind::MixedClusters);
@@ -116,9 +128,10 @@ impl Report {
         }
         reports.sort_by_key(|report| (report.id == 0, report.id));
         let clocks = Vec::from_iter(reports.iter().map(|report| report.clock));
-        for (at, difference_ms, warning) in differing_clocks(&clocks) {
-            reports[at].clock_difference_ms = Some(difference_ms);
-            reports[at].status.warnings.push(warning);
+        for clock in differing_clocks(&clocks) {
+            let report = &mut reports[clock.position];
+            report.clock_difference_ms = Some(clock.difference_ms);
+            report.status.warnings.push(clock.warning);
         }
         let mut report = Report {
             cluster_id,
@@ -208,7 +221,8 @@ impl Report {
             let kind = if lacks_majority { NoMajority } else { NoLeader };
             return unavailable(kind, &format!("no leader; {reachable}"));
         };
-        let (status, leader) = (&leader.status, format!("{} (term {})", leader.name, leader.term));
+        let status = &leader.status;
+        let leader = format!("{} (term {})", leader.name, leader.term);
         if lacks_majority && serving.is_none() {
             unavailable(NoMajority, &format!("only {reachable}"))
         } else if !status.read_error.is_empty() {
@@ -220,7 +234,8 @@ impl Report {
         } else if let Some(entry) = self.slow_commit() {
             only_reads(SlowCommit, format!("writes wait: {entry}"))
         } else if let Some(member) = select(|member| member.fails_reads()).next() {
-            let (name, error) = (&member.name, &member.status.read_error);
+            let name = &member.name;
+            let error = &member.status.read_error;
             unhealthy(format!("reads through {name} fail: {error}"))
         } else if let Some(member) = select(|member| member.has(Waiting)).next() {
             unhealthy(member.errors[0].1.clone())
@@ -296,7 +311,11 @@ impl MemberReport {
             via,
             result,
         } = status;
-        let (header, status, clock) = match result {
+        let MemberResponse {
+            header,
+            status,
+            clock,
+        } = match result {
             Ok(response) => response,
             Err(cause) => {
                 let (role, kind, cause) = match cause {

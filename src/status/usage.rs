@@ -9,11 +9,11 @@ use nezha_api::v1::Child;
 /// The total size of a prefix, and its largest children. Its memory does not grow with the other children.
 #[derive(Debug, Default)]
 pub struct Usage {
-    /// Number of keys.
+    /// Number of keys in all added children, including the keys in subtrees.
     pub keys: u64,
-    /// Bytes of keys and values.
+    /// Total length of these keys and their values, in bytes.
     pub bytes: u64,
-    /// Number of children.
+    /// Number of keys and subtrees directly below the prefix. A child that spans pages counts once.
     pub children: u64,
     limit: usize,
     largest: BTreeMap<(Reverse<u64>, Bytes), Child>,

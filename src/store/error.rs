@@ -13,7 +13,7 @@ pub enum StoreError {
     /// A file is corrupt. Only reads of the corrupt bytes fail.
     #[error("corruption in {} at offset {offset}: {reason}", file.display())]
     Corruption {
-        /// The file.
+        /// Path of the corrupt file; of its directory if the file is missing or unknown.
         file: PathBuf,
         /// Offset in bytes; 0 if unknown.
         offset: u64,
@@ -25,7 +25,7 @@ pub enum StoreError {
     Inconsistent {
         /// The data directory.
         dir: PathBuf,
-        /// The difference.
+        /// The check that has failed, with the values that it has found.
         inconsistency: Inconsistency,
     },
     /// CURRENT, the log or a store is missing.
@@ -39,7 +39,7 @@ pub enum StoreError {
     /// A received snapshot is invalid or outdated.
     #[error("invalid snapshot: {reason}")]
     InvalidSnapshot {
-        /// Why.
+        /// Why the snapshot was rejected, as text for the error message.
         reason: String,
     },
     /// Error of the log.

@@ -52,7 +52,7 @@ pub struct RangeHash {
     pub revision: u64,
     /// SHA-256 of the records of all keys, in key order; see [`StateHash`].
     pub digest: [u8; 32],
-    /// Number of keys.
+    /// Number of keys that the hash covers.
     pub keys: u64,
     /// Key and value bytes.
     pub bytes: u64,
@@ -237,7 +237,8 @@ struct RangeHasher<'a> {
 
 impl RangeHasher<'_> {
     fn add_keys(&mut self, view: &dyn IndexView) -> Result<(), HashError> {
-        let (options, mut added) = (self.options, Ok(()));
+        let options = self.options;
+        let mut added = Ok(());
         let scanned = HistoryReader::new(view).cancelable(self.is_canceled).scan(
             &options.range,
             self.result.revision,
@@ -285,7 +286,8 @@ impl RangeHasher<'_> {
     }
 
     fn add_system(&mut self, view: &dyn IndexView, start: &[u8]) -> Result<(), HashError> {
-        let (mut count, mut is_canceled) = (0, false);
+        let mut count = 0;
+        let mut is_canceled = false;
         let scanned = view.scan_system(start.min(SYSTEM_END), SYSTEM_END, &mut |key, value| {
             is_canceled = (self.is_canceled)();
             if is_canceled || (1..=count).contains(&self.options.keys_max) {

@@ -264,7 +264,7 @@ impl Store {
         &self.auth
     }
 
-    /// Returns the log.
+    /// Returns the Raft log, which also contains the values that gc has not copied.
     pub fn log(&self) -> &Log {
         &self.log
     }
@@ -351,7 +351,8 @@ impl Store {
 
     /// Returns the length of the files of the index. Blocking.
     pub fn index_bytes(&self) -> Result<u64, StoreError> {
-        let (fs, dir) = (self.data.fs(), self.data.index_dir(self.super_version().number));
+        let fs = self.data.fs();
+        let dir = self.data.index_dir(self.super_version().number);
         let mut bytes = 0;
         for name in fs.list(&dir).map_err(io_error("list", &dir))? {
             // Compaction may have just deleted the file.
@@ -382,7 +383,8 @@ impl Store {
     /// three small files.
     pub fn install(&self, staged: &StagedSnapshot) -> Result<(), StoreError> {
         let _commits = self.commits.lock();
-        let (applied, old) = (staged.applied(), self.index().state().applied);
+        let applied = staged.applied();
+        let old = self.index().state().applied;
         if let Some(old) = old.filter(|old| old.index > applied.index) {
             let reason = format!("it ends at {applied}, but this node has already applied {old}");
             return Err(StoreError::InvalidSnapshot { reason });

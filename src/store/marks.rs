@@ -29,10 +29,10 @@ const NAMED_KEY_BYTES_MAX: usize = 256;
 /// Maximum length of the key of a position in bytes. A truncated key only repeats some work.
 const POSITION_BYTES_MAX: usize = 128;
 
-/// A corrupt file.
+/// The mark of a corrupt file: where the corruption is, and the result of the last repair.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CorruptFile {
-    /// The file.
+    /// Path of the corrupt file. The file MARKS stores it relative to the data directory.
     pub file: PathBuf,
     /// Its [`SegmentId`], if it is a segment. Only a repair rewrites it (it is quarantined).
     segment: Option<u64>,
@@ -275,7 +275,9 @@ impl Marks {
             return;
         };
         if missing.count > 0 {
-            let (file, values, keys) = (known.file.display(), missing.count, &missing.keys);
+            let file = known.file.display();
+            let values = missing.count;
+            let keys = &missing.keys;
             tracing::error!(%file, values, ?keys, "no member has returned an intact copy, retrying");
         }
         known.missing = missing;
@@ -382,7 +384,7 @@ impl Marks {
         let StoreError::Corruption { file, .. } = error else {
             return false;
         };
-        let is_it = |corrupt: &CorruptFile| corrupt.file == *file && corrupt.segment.is_some();
-        self.list.lock().corrupt_files.iter().any(is_it)
+        let is_same = |corrupt: &CorruptFile| corrupt.file == *file && corrupt.segment.is_some();
+        self.list.lock().corrupt_files.iter().any(is_same)
     }
 }

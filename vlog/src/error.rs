@@ -77,7 +77,7 @@ pub enum Error {
     /// A read found corrupt bytes. They are never returned, repaired or skipped (I9).
     #[error("corruption in {segment} at offset {offset}: {reason}")]
     Corruption {
-        /// The segment.
+        /// The segment that contains the corrupt bytes.
         segment: SegmentId,
         /// Bytes from the segment start.
         offset: u64,
@@ -89,7 +89,7 @@ pub enum Error {
     RecoveryFailed {
         /// The case in the table of [`crate::recover`].
         case: RecoveryCase,
-        /// The segment.
+        /// The segment in which recovery has found the corruption.
         segment: SegmentId,
         /// Bytes from the segment start.
         offset: u64,
@@ -103,7 +103,7 @@ pub enum Error {
         crate::format::UNPREPARED_VERSION
     )]
     UnknownVersion {
-        /// The file.
+        /// Path of the segment file.
         path: PathBuf,
         /// Version of the file.
         found: u32,
@@ -121,7 +121,7 @@ pub enum Error {
     /// The log directory contains a file that is not a segment.
     #[error("unexpected file in the log directory: {}; move it elsewhere", path.display())]
     UnexpectedFile {
-        /// The file.
+        /// Path of the file whose name is not that of a segment.
         path: PathBuf,
     },
     /// The segment does not exist.
@@ -133,7 +133,7 @@ pub enum Error {
         or_none(*last), or_none(*purged)
     )]
     NotPurged {
-        /// The segment.
+        /// The segment that the caller has tried to remove.
         segment: SegmentId,
         /// Last entry of the log when the segment was sealed.
         last: Option<u64>,
@@ -183,7 +183,7 @@ pub enum Error {
     OptionRange {
         /// Name of the option.
         name: &'static str,
-        /// Its value.
+        /// The rejected value, in the unit of the option.
         value: u64,
         /// Smallest allowed value.
         min: u64,

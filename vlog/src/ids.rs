@@ -100,7 +100,7 @@ impl fmt::Display for SegmentId {
 /// Pointer to a value record: segment, offset and length of the value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ValueRef {
-    /// The segment.
+    /// The log segment or value segment that contains the record.
     pub segment: SegmentId,
     /// Offset of the value record, in bytes from the segment start.
     pub offset: u64,

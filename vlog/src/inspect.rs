@@ -26,22 +26,22 @@ use crate::recover::{self, RecoveryReport};
 pub enum Item {
     /// The start of a segment.
     Segment {
-        /// Id of the segment.
+        /// Id of the segment, from its file name.
         segment: SegmentId,
         /// Length of the file in bytes, without prepared zeros.
         bytes: u64,
         /// The previous segment, according to the header.
         previous: Option<SegmentId>,
     },
-    /// A group header.
+    /// The start of a group, with its verified header.
     Group(GroupHeader),
     /// A verified frame.
     Frame {
-        /// The segment.
+        /// The segment that contains the frame.
         segment: SegmentId,
         /// Bytes from the segment start.
         offset: u64,
-        /// Header of the frame.
+        /// Kind, log id and body length of the frame.
         header: FrameHeader,
         /// See [`crate::Command::request`]; empty if the frame has no command.
         request: Bytes,
@@ -52,12 +52,12 @@ pub enum Item {
         value_ref: ValueRef,
         /// Id of the entry.
         log_id: LogId,
-        /// The record.
+        /// The decoded record, with its key and its value.
         record: Record,
     },
     /// The footer of a sealed segment, verified and compared with the groups.
     Footer {
-        /// The segment.
+        /// The segment that the footer seals.
         segment: SegmentId,
         /// Bytes from the segment start.
         offset: u64,
@@ -68,18 +68,18 @@ pub enum Item {
     },
     /// The torn end of the newest segment, which recovery would truncate.
     Torn {
-        /// The segment.
+        /// The newest segment of the log.
         segment: SegmentId,
         /// Bytes from the segment start.
         offset: u64,
-        /// Number of bytes.
+        /// Number of bytes that recovery would remove.
         bytes: u64,
         /// The case in the table of [`crate::recover`].
         case: RecoveryCase,
     },
     /// Corrupt bytes.
     Corruption {
-        /// The segment.
+        /// The segment that contains the corrupt bytes.
         segment: SegmentId,
         /// Bytes from the segment start.
         offset: u64,
@@ -91,17 +91,17 @@ pub enum Item {
 /// Result of an inspection.
 #[derive(Debug, Default)]
 pub struct InspectReport {
-    /// Number of segments.
+    /// Number of inspected segments, corrupt ones included.
     pub segments: u64,
-    /// Number of groups.
+    /// Number of groups with a valid header.
     pub groups: u64,
-    /// Number of frames.
+    /// Number of verified frames.
     pub frames: u64,
     /// Number of value records.
     pub records: u64,
     /// Length of all files in bytes, without prepared zeros.
     pub bytes: u64,
-    /// Number of corruptions.
+    /// Number of [`Item::Corruption`] items.
     pub corruptions: u64,
     /// What recovery would do, or why it would fail; `None` if there is no segment.
     pub recovery: Option<Result<RecoveryReport, Error>>,
@@ -315,7 +315,8 @@ impl Inspector<'_> {
         } else if complete && bytes != content.footer(offset).encode(content.salt) {
             self.report_corruption(id, offset, DecodeError::FooterMismatch);
         } else {
-            let (bytes, entries) = (bytes.len() as u64, summary.count);
+            let bytes = bytes.len() as u64;
+            let entries = summary.count;
             (self.visit)(Item::Footer {
                 segment: id,
                 offset,

@@ -53,49 +53,49 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Sets `segment_bytes`.
+    /// Sets the length at which a segment is sealed: [`Options::segment_bytes`].
     pub fn with_segment_bytes(mut self, bytes: u64) -> Options {
         self.segment_bytes = bytes;
         self
     }
 
-    /// Sets `cache_bytes`.
+    /// Sets the limit of the entry cache: [`Options::cache_bytes`].
     pub fn with_cache_bytes(mut self, bytes: u64) -> Options {
         self.cache_bytes = bytes;
         self
     }
 
-    /// Sets `group_bytes`.
+    /// Sets the limit of one group: [`Options::group_bytes`].
     pub fn with_group_bytes(mut self, bytes: u64) -> Options {
         self.group_bytes = bytes;
         self
     }
 
-    /// Sets `group_wait`.
+    /// Sets the longest time that a group waits for more entries: [`Options::group_wait`].
     pub fn with_group_wait(mut self, wait: Duration) -> Options {
         self.group_wait = wait;
         self
     }
 
-    /// Sets `idle_wait`.
+    /// Sets the time after which an idle log writes the committed log id: [`Options::idle_wait`].
     pub fn with_idle_wait(mut self, wait: Duration) -> Options {
         self.idle_wait = wait;
         self
     }
 
-    /// Sets `preparation_sample_groups`.
+    /// Sets the sample size for preparing segments: [`Options::preparation_sample_groups`].
     pub fn with_preparation_sample_groups(mut self, groups: u64) -> Options {
         self.preparation_sample_groups = groups;
         self
     }
 
-    /// Sets `table_bytes`.
+    /// Sets the limit of the cached offset tables: [`Options::table_bytes`].
     pub fn with_table_bytes(mut self, bytes: u64) -> Options {
         self.table_bytes = bytes;
         self
     }
 
-    /// Sets `open_files`.
+    /// Sets the limit of the open segment files: [`Options::open_files`].
     pub fn with_open_files(mut self, files: u64) -> Options {
         self.open_files = files;
         self

@@ -160,7 +160,7 @@ impl Index for ClassicIndex {
 
     fn multi_get_meta(&self, keys: &[Bytes]) -> Result<Vec<Option<IndexEntryMeta>>, IndexError> {
         let keys: Vec<Vec<u8>> = keys.iter().map(|key| format::outline_key(key)).collect();
-        self.records("read multi_get_meta", &keys, format::decode_outline)
+        self.records("multi-get", &keys, format::decode_outline)
     }
 
     /// Benchmarks use no transactions.

@@ -42,7 +42,7 @@ impl Benchmark {
             let name = database.to_lowercase();
             if BUILT_IN
                 .iter()
-                .any(|&(letter, file, _)| name == letter || name.ends_with(file))
+                .any(|built_in| name == built_in.letter || name.ends_with(built_in.file))
             {
                 return Err(BenchError::Usage(format!(
                     "{database} is not a database: select a workload with --workload LETTER or -P FILE"

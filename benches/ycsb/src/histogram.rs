@@ -15,7 +15,7 @@ pub(crate) struct Latencies {
 const LONGEST_US: u64 = 3_600_000_000;
 
 impl Latencies {
-    /// No latency yet.
+    /// Creates an empty histogram.
     pub(crate) fn new() -> Latencies {
         let histogram = Histogram::new_with_bounds(1, LONGEST_US, 3)
             .expect("1 us to 1 h with three digits are bounds that the histogram accepts");
@@ -35,7 +35,7 @@ impl Latencies {
             .expect("both histograms have the same bounds");
     }
 
-    /// Operations counted.
+    /// Number of recorded latencies.
     pub(crate) fn count(&self) -> u64 {
         self.histogram.len()
     }
@@ -60,7 +60,7 @@ impl Latencies {
         self.histogram.max()
     }
 
-    /// The usual percentiles.
+    /// Returns mean, minimum, maximum, and the percentiles 50, 90, 95, 99 and 99.9.
     pub(crate) fn summary(&self) -> LatencySummary {
         LatencySummary {
             mean: self.mean().round() as u64,
@@ -131,7 +131,9 @@ mod tests {
 
     #[test]
     fn merging_equals_recording_together() {
-        let (mut left, mut right, mut both) = (Latencies::new(), Latencies::new(), Latencies::new());
+        let mut left = Latencies::new();
+        let mut right = Latencies::new();
+        let mut both = Latencies::new();
         for us in 1..2_000 {
             let duration = Duration::from_micros(us * 7);
             if us % 3 == 0 { &mut left } else { &mut right }.record(duration);

@@ -72,7 +72,8 @@ fn users_and_roles() {
 
 #[test]
 fn commands_run_as_the_user() {
-    let (server, source) = (with_users(""), with_users(""));
+    let server = with_users("");
+    let source = with_users("");
     enable(&server);
     source.insert(&[("k", "v")]);
     let import = format!("import --source {}", source.endpoint);

@@ -210,7 +210,8 @@ fn change(node: &Kvd, args: &[&str]) -> Output {
 
 #[test]
 fn a_member_is_added_promoted_made_the_leader_and_removed() {
-    let (first, second) = (Kvd::start(), Kvd::stopped());
+    let first = Kvd::start();
+    let second = Kvd::stopped();
     let command = format!(
         "kvd --name n2 --join {} --data-dir DIR --listen-client {} --listen-peer {}",
         first.peer, second.endpoint, second.peer
@@ -250,7 +251,8 @@ fn a_member_is_added_promoted_made_the_leader_and_removed() {
 
 #[test]
 fn member_add_no_wait() {
-    let (first, second) = (Kvd::start(), Kvd::stopped());
+    let first = Kvd::start();
+    let second = Kvd::stopped();
     let add = member_add(&first, &second, &["--no-wait", "-w", "jsonl"]);
     assert_eq!(add.code, Some(0), "{add:?}");
     let json = add.json();

@@ -69,8 +69,10 @@ fn timeouts() {
 /// error must contain `text`.
 fn run_blocked(server: &Kvd, args: &[&str], text: &str) {
     let args = [&["--endpoints", &server.endpoint, "--timeout", "5s"], args].concat();
-    let (mut child, start) = (command(&args, &[]).spawn().unwrap(), Instant::now());
-    let (_stdin, _stdout) = (child.stdin.take(), child.stdout.take());
+    let mut child = command(&args, &[]).spawn().unwrap();
+    let start = Instant::now();
+    let _stdin = child.stdin.take();
+    let _stdout = child.stdout.take();
     let mut stderr = String::new();
     child.stderr.take().unwrap().read_to_string(&mut stderr).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(5), "{args:?}: {stderr}");
@@ -284,7 +286,8 @@ fn a_command_reports_at_once_that_it_waits_for_a_connection() {
 
 #[test]
 fn commands_with_their_own_clients_also_report_that_they_wait() {
-    let (server, folder) = (Kvd::stopped(), tempfile::tempdir().unwrap());
+    let server = Kvd::stopped();
+    let folder = tempfile::tempdir().unwrap();
     let save = ["backup", "save", folder.path().to_str().unwrap()];
     for args in [&save[..], &["bench", "ycsb", "--load", "--workload", "a"]] {
         let line = [&["--endpoints", &server.endpoint], args].concat();

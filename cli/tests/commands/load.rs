@@ -142,7 +142,8 @@ fn a_refused_row_is_named() {
 fn rows_keep_their_leases_or_are_skipped() {
     let server = Kvd::start();
     let put = |key| server.run(&["put", key, "v", "--ttl", "1h", "-w", "json"]).json()["lease"].take();
-    let (kept, ended) = (put("kept"), put("ended"));
+    let kept = put("kept");
+    let ended = put("ended");
     let dump = server.run(&["scan", "-w", "jsonl"]);
     server.run(&["lease", "revoke", ended.as_str().unwrap()]);
     server.run(&["del", "--all"]).prints("1\n");

@@ -38,7 +38,8 @@ async fn watch(client: &Client) -> Watch {
 #[tokio::test]
 async fn puts_and_a_watch_survive_enabling_and_expiry() {
     let server = with_users("--auth-token=jwt,ttl=1s");
-    let (root, alice) = (client(&server, "root"), client(&server, "alice"));
+    let root = client(&server, "root");
+    let alice = client(&server, "alice");
     let mut watch = watch(&alice).await;
     let end = Instant::now() + Duration::from_secs(4);
     let writers = (0..8).map(|_| async {
@@ -57,7 +58,8 @@ async fn puts_and_a_watch_survive_enabling_and_expiry() {
             .await
             .unwrap();
     });
-    let (mut written, mut watched) = (written.concat(), Vec::new());
+    let mut written = written.concat();
+    let mut watched = Vec::new();
     written.sort_unstable();
     while watched.len() < written.len() {
         let events = watch.next().await.unwrap().events.into_iter();
@@ -108,7 +110,8 @@ async fn calls_share_a_login_and_its_failure() {
     }
     // The line of this call follows those of the logins.
     client(&server, "root").auth_disable().await.unwrap();
-    let (started, read) = (Instant::now(), || std::fs::read_to_string(&log).unwrap());
+    let started = Instant::now();
+    let read = || std::fs::read_to_string(&log).unwrap();
     while !read().contains("/AuthDisable") {
         assert!(started.elapsed() < Duration::from_secs(30), "{}", read());
         sleep(Duration::from_millis(20)).await;

@@ -31,7 +31,8 @@ fn contains(text: &str, parts: &[&str]) {
 #[track_caller]
 fn ask(server: &Kvd, code: i32, args: &str, answer: impl FnOnce() -> &'static str) -> String {
     let mut child = on_terminal(server, 80, args);
-    let (mut output, mut text) = (BufReader::new(child.stdout.take().unwrap()), String::new());
+    let mut output = BufReader::new(child.stdout.take().unwrap());
+    let mut text = String::new();
     while !text.contains("[y/N]") {
         assert_ne!(output.read_line(&mut text).unwrap(), 0, "{text}");
     }
@@ -202,7 +203,8 @@ async fn random_reverts_equal_a_model() {
     };
     let server = Kvd::start_with("--max-txn-ops=5");
     let client = client(&server);
-    let (mut model, mut states) = (BTreeMap::new(), Vec::new());
+    let mut model = BTreeMap::new();
+    let mut states = Vec::new();
     for _ in 0..10 {
         for _ in 0..20 {
             let key = format!("{}{}", ["a", "k", "k", "k", "l"][below(5)], below(15));

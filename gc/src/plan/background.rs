@@ -118,8 +118,10 @@ fn best_merge<'a>(
     overlap_max: u64,
 ) -> Option<JobBuilder<'a>> {
     let l1_overlap_max = overlap_max - u64::from(!levels.l2.is_empty());
-    let (mut best, mut best_fan_in) = (None, FAN_IN_MIN);
-    let (mut covering, mut added) = (Vec::<Span<'a>>::new(), 0);
+    let mut best = None;
+    let mut best_fan_in = FAN_IN_MIN;
+    let mut covering = Vec::<Span<'a>>::new();
+    let mut added = 0;
     for span in spans(levels) {
         covering.push(span);
         added += 1;
@@ -136,7 +138,9 @@ fn best_merge<'a>(
         covering.sort_by_key(Span::width);
         for narrowest in (0..covering.len()).step_by(1 + covering.len() / 16) {
             let mut job = candidates.job(LEVEL_RUNS);
-            let (mut start, mut end, mut widths) = (usize::MAX, 0, 0);
+            let mut start = usize::MAX;
+            let mut end = 0;
+            let mut widths = 0;
             for input in covering.iter().skip(narrowest) {
                 if !candidates.fits(&job, input.stat.live_bytes) {
                     break;

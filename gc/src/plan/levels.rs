@@ -7,7 +7,6 @@ use bytes::Bytes;
 use super::limits::Limits;
 use super::segment_stat::{KeyRange, LEVEL_BOTTOM, LEVEL_HISTORY, LEVEL_LOG, LEVEL_RUNS, SegmentStat};
 
-/// A segment of L1.
 pub(super) struct L1Segment<'a> {
     pub(super) stat: &'a SegmentStat,
     pub(super) keys: &'a KeyRange,
@@ -133,7 +132,8 @@ impl<'a> Levels<'a> {
         let ranges = scanned.map(|segment| segment.keys).chain(l2);
         let mut ends = Vec::from_iter(ranges.flat_map(|keys| [(&keys.first, false), (&keys.last, true)]));
         ends.sort_unstable();
-        let (mut covering, mut max) = (0, 0);
+        let mut covering = 0;
+        let mut max = 0;
         for (_, is_last) in ends {
             covering = if is_last { covering - 1 } else { covering + 1 };
             max = max.max(covering);

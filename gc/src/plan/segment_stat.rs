@@ -25,7 +25,7 @@ pub struct KeyRange {
 /// Statistics of one segment. The active log segment is not included.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SegmentStat {
-    /// Id of the segment.
+    /// Id of the log segment or value segment.
     pub id: SegmentId,
     /// [`LEVEL_LOG`], [`LEVEL_RUNS`], [`LEVEL_BOTTOM`] or [`LEVEL_HISTORY`].
     pub level: u8,

@@ -68,7 +68,8 @@ pub(super) fn next(
     waits_for_reader: bool,
 ) -> Option<GcJob> {
     let request = state.worker.request.as_ref()?;
-    let (stats, usage) = (&state.segments, state.usage);
+    let stats = &state.segments;
+    let usage = state.usage;
     let is_disk_short = limits.available_bytes == 0;
     match request {
         JobRequest::Automatic if !settings.is_automatic || state.worker.is_paused => None,
@@ -80,7 +81,8 @@ pub(super) fn next(
             plan(&run.select(stats), usage, &limits.garbage_only())
         }
         JobRequest::ManualRun(run) => {
-            let (stats, limits) = (run.select(stats), limits.manual());
+            let stats = run.select(stats);
+            let limits = limits.manual();
             let full = plan_full(&stats, &limits).filter(|_| !run.has_had_full_job);
             full.or_else(|| plan(&stats, usage, &limits))
         }

@@ -31,7 +31,7 @@ pub use jobs::{JobRequest, ManualRun};
 pub use pins::{LONG_PIN, PurgePoint};
 pub use state::{
     ClusterDisks, HistoryUsage, JobReport, LocalDisk, LogHolder, LogPin, LogUsage, MemberDisk, Reader,
-    Settings, State, Worker,
+    SegmentEnd, Settings, State, Worker,
 };
 
 use crate::plan::{GcJob, GcReason, Limits, Pressure, pressure};

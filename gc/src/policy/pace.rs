@@ -87,7 +87,8 @@ impl Rates {
         if written > 0 {
             self.written_at = Some(now.at);
         }
-        let (period, elapsed) = (WRITE_PERIOD.as_secs_f64(), (now.at - before.at).as_secs_f64());
+        let period = WRITE_PERIOD.as_secs_f64();
+        let elapsed = (now.at - before.at).as_secs_f64();
         self.write_rate = (self.write_rate * period + written as f64) / (period + elapsed);
 
         let added = now.data_bytes.saturating_sub(before.data_bytes);

@@ -34,8 +34,11 @@ impl PurgePoint {
 
     /// Returns a test for the log segments that Raft still needs.
     fn keeps(&self, log: &LogUsage) -> impl Fn(SegmentId) -> bool + use<> {
-        let purgeable = log.segment_ends.iter().take_while(|(_, end)| *end <= self.index);
-        let last = purgeable.last().map(|(id, _)| *id);
+        let purgeable = log
+            .segment_ends
+            .iter()
+            .take_while(|end| end.last_index <= self.index);
+        let last = purgeable.last().map(|end| end.segment);
         move |id| id.is_log() && Some(id) > last
     }
 
@@ -129,7 +132,8 @@ pub(super) fn decide(
 
 /// Returns the pins that are within their limits, and whose entries still exist.
 fn valid_log_pins(settings: &Settings, state: &State, limits: &Limits, catch_ups: &CatchUps) -> Vec<LogPin> {
-    let (log, bytes_max) = (&state.log, settings.lagging_log_bytes_max);
+    let log = &state.log;
+    let bytes_max = settings.lagging_log_bytes_max;
     let pressure = pressure(&[], state.usage, limits);
     let mut backup_bytes_max = bytes_max.min(limits.available_bytes);
     if settings.is_automatic {

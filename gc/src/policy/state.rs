@@ -48,7 +48,7 @@ pub struct State {
     pub snapshot_bytes: u64,
     /// The disk of this member.
     pub disk: LocalDisk,
-    /// The history.
+    /// Size and limit of the history, and the disks that must store it.
     pub history: HistoryUsage,
     /// The Raft log.
     pub log: LogUsage,
@@ -104,7 +104,7 @@ pub struct ClusterDisks {
     pub members: Vec<MemberDisk>,
 }
 
-/// The disk of a member.
+/// Size and usable space of the disk of one member, as the leader knows them.
 #[derive(Debug, Clone, Copy)]
 pub struct MemberDisk {
     /// True: voter; false: learner.
@@ -123,11 +123,20 @@ pub struct LogUsage {
     /// Index of the last applied entry. It must be measured before [`State::segments`].
     pub applied: u64,
     /// Each sealed log segment with the index of its last entry, oldest first.
-    pub segment_ends: Vec<(SegmentId, u64)>,
+    pub segment_ends: Vec<SegmentEnd>,
     /// The pins, in any order.
     pub pins: Vec<LogPin>,
     /// The most advanced followers that respond, as many as this leader needs for a majority.
     pub needed_members: Vec<u64>,
+}
+
+/// The end of a sealed log segment in the Raft log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SegmentEnd {
+    /// Id of the sealed log segment.
+    pub segment: SegmentId,
+    /// Log index of its last entry; 0 if it has none.
+    pub last_index: u64,
 }
 
 /// A need for the entries after a log index.
@@ -176,7 +185,7 @@ pub struct Worker {
     pub has_waiting_work: bool,
     /// The worker is ready for a job of this kind.
     pub request: Option<JobRequest>,
-    /// The running job.
+    /// Progress of the running job; `None` if no job runs.
     pub running: Option<JobReport>,
     /// The jobs that have finished since the previous decision.
     pub finished: Vec<JobReport>,

@@ -47,7 +47,12 @@ fn member(available_mib: u64) -> State {
         history: HistoryUsage::default(),
         log: LogUsage {
             applied: 10,
-            segment_ends: (1..=10).map(|number| (SegmentId::new(number), number)).collect(),
+            segment_ends: (1..=10)
+                .map(|number| SegmentEnd {
+                    segment: SegmentId::new(number),
+                    last_index: number,
+                })
+                .collect(),
             needed_members: vec![2],
             ..LogUsage::default()
         },
@@ -237,7 +242,8 @@ fn the_log_stays_beyond_the_limit_while_a_member_makes_progress() {
         ..settings()
     };
     for holder in [LogHolder::Member(3), LogHolder::Leader] {
-        let (start, mut previous) = (member(LARGE), Decisions::default());
+        let start = member(LARGE);
+        let mut previous = Decisions::default();
         let steps = [(0, 1), (1, 2), (60, 2), (61, 3), (120, 3), (121, 3)].map(|(seconds, index)| {
             let mut state = start.clone();
             state.now += Duration::from_secs(seconds);
@@ -260,7 +266,8 @@ fn the_log_stays_beyond_the_limit_while_a_member_makes_progress() {
 /// Regression: the gain was counted from the largest lag ever, so the status promised an end.
 #[test]
 fn a_member_that_falls_behind_again_has_no_gain() {
-    let (mut state, mut decisions) = (member(LARGE), Decisions::default());
+    let mut state = member(LARGE);
+    let mut decisions = Decisions::default();
     let mut gains = Vec::new();
     for (index, missing_mib) in (1..).zip([1000, 900, 500, 100, 200, 300, 400]) {
         state.now += Duration::from_mins(1);
@@ -414,7 +421,8 @@ fn the_history_yields_at_once_only_for_a_majority() {
 
 #[test]
 fn the_default_limit_of_the_history_falls_an_hour_after_a_delete() {
-    let (start, mut previous) = (leader(1024, 1, &[]), Decisions::default());
+    let start = leader(1024, 1, &[]);
+    let mut previous = Decisions::default();
     let limits = [(0, 40), (1, 36), (59, 36), (60, 0), (118, 0), (119, 0)].map(|(minute, data_gib)| {
         let mut state = start.clone();
         state.now += Duration::from_mins(minute);

@@ -63,7 +63,7 @@ impl ValueSegments {
             }
             let path = dir.join(&name);
             let opened = match format::parse_file_name(&name) {
-                Some((level, id)) => {
+                Some(format::Header { level, id }) => {
                     ValueSegment::open(fs, cache, path, level, id).map(|segment| (id, segment))
                 }
                 None => Err(Error::UnexpectedFile { path }),
@@ -84,7 +84,7 @@ impl ValueSegments {
         ))
     }
 
-    /// Returns the directory.
+    /// Returns the path of the directory that contains the segment files.
     pub fn dir(&self) -> &Path {
         &self.dir
     }

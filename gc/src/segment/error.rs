@@ -22,7 +22,7 @@ pub enum Error {
     /// A read found corrupt bytes. They are never returned, repaired or skipped.
     #[error("corruption in {} at offset {offset}: {reason}", path.display())]
     Corruption {
-        /// The file.
+        /// Path of the corrupt value segment.
         path: PathBuf,
         /// Bytes from the start of the file.
         offset: u64,
@@ -32,7 +32,7 @@ pub enum Error {
     /// A segment has a format version that this build does not support.
     #[error("{} has format version {found}, this build supports version {supported}", path.display())]
     UnknownVersion {
-        /// The file.
+        /// Path of the value segment that states this version.
         path: PathBuf,
         /// Version of the file.
         found: u32,
@@ -42,7 +42,7 @@ pub enum Error {
     /// The directory contains a file that is not a value segment.
     #[error("unexpected file among the value segments: {}; move it elsewhere", path.display())]
     UnexpectedFile {
-        /// The file.
+        /// Path of the file whose name is not that of a value segment.
         path: PathBuf,
     },
     /// The segment does not exist.

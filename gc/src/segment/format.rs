@@ -57,24 +57,22 @@ const SUFFIX: &str = ".val";
 /// The bit that distinguishes the ids of value segments from those of log segments.
 const VALUE_SEGMENT_BIT: u64 = 1 << 63;
 
-/// Returns the file name of a segment.
+/// Returns the file name of a value segment: `L<level>-<number as 16 hex digits>.val`.
 pub fn file_name(level: u8, id: SegmentId) -> PathBuf {
     PathBuf::from(format!("L{level}-{:016x}{SUFFIX}", id.get() & !VALUE_SEGMENT_BIT))
 }
 
-/// Parses a file name made by [`file_name`]; `None` if it is another one.
-pub fn parse_file_name(name: &Path) -> Option<(u8, SegmentId)> {
+/// Returns level and id from a file name made by [`file_name`]; `None` if it is another name.
+pub fn parse_file_name(name: &Path) -> Option<Header> {
     let (level, number) = name
         .to_str()?
         .strip_prefix('L')?
         .strip_suffix(SUFFIX)?
         .split_once('-')?;
-    let (level, id) = (
-        level.parse().ok()?,
-        SegmentId::value_segment(u64::from_str_radix(number, 16).ok()?),
-    );
+    let level = level.parse().ok()?;
+    let id = SegmentId::value_segment(u64::from_str_radix(number, 16).ok()?);
     // Level 0 is the log, and level 3 is the last one.
-    ((1..=3).contains(&level) && file_name(level, id) == name).then_some((level, id))
+    ((1..=3).contains(&level) && file_name(level, id) == name).then_some(Header { level, id })
 }
 
 /// The header of a value segment.
@@ -82,7 +80,7 @@ pub fn parse_file_name(name: &Path) -> Option<(u8, SegmentId)> {
 pub struct Header {
     /// Level of the segment: 1 to 3, see [`mod@crate::plan`].
     pub level: u8,
-    /// Id of the segment.
+    /// Id of the segment, with the high bit set.
     pub id: SegmentId,
 }
 
@@ -147,7 +145,8 @@ pub fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<Header, HeaderError> 
 /// The header has the key length at offset 16 and the value length at offset 20 (nezha_vlog::format).
 pub(crate) fn record_len_at(bytes: &[u8]) -> Option<u64> {
     let mut lengths = bytes.get(16..24)?;
-    let (key_len, value_len) = (lengths.get_u32_le(), lengths.get_u32_le());
+    let key_len = lengths.get_u32_le();
+    let value_len = lengths.get_u32_le();
     Some(nezha_vlog::record_len(key_len as usize, value_len as usize))
 }
 
@@ -156,13 +155,13 @@ pub(crate) fn record_len_at(bytes: &[u8]) -> Option<u64> {
 pub struct Trailer {
     /// Level and id, equal to the header.
     pub header: Header,
-    /// Number of records.
+    /// Number of value records in the segment; at least 1.
     pub records: u64,
     /// Offset of the block index, which is the end of the last record.
     pub block_index_offset: u64,
     /// Length of the block index in bytes.
     pub block_index_bytes: u64,
-    /// Number of blocks.
+    /// Number of blocks in the block index.
     pub blocks: u32,
     /// CRC-32 of the CRC-32s of all records, in order.
     pub records_crc: u32,
@@ -231,9 +230,9 @@ pub struct Block {
 /// The block index of a segment: key range, and first key and offset of each block.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BlockIndex {
-    /// Smallest key.
+    /// Key of the first record. It is the smallest key, except in the level of the history.
     pub first_key: Bytes,
-    /// Largest key.
+    /// Key of the last record. It is the largest key, except in the level of the history.
     pub last_key: Bytes,
     /// The blocks, in order.
     pub blocks: Vec<Block>,

@@ -20,11 +20,11 @@ const BUFFER_BYTES: u64 = 1 << 20;
 /// Id, level and size of a value segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ValueSegmentSummary {
-    /// Id of the segment.
+    /// Id of the segment, from its file name.
     pub id: SegmentId,
     /// Level of the segment: 1 to 3, see [`mod@crate::plan`].
     pub level: u8,
-    /// Number of records.
+    /// Number of value records in the file, garbage included.
     pub records: u64,
     /// Total length of the records in bytes.
     pub record_bytes: u64,

@@ -92,7 +92,8 @@ fn file_names_round_trip_and_others_are_rejected() {
     let id = SegmentId::value_segment(0xabc);
     let name = format::file_name(2, id);
     assert_eq!(name, Path::new("L2-0000000000000abc.val"));
-    assert_eq!(format::parse_file_name(&name), Some((2, id)));
+    let header = format::Header { level: 2, id };
+    assert_eq!(format::parse_file_name(&name), Some(header));
     for name in [
         "",
         "L2-abc.val",
@@ -348,7 +349,9 @@ fn invalid_records_are_rejected() {
 
 #[test]
 fn after_a_crash_the_segment_is_complete_or_missing() {
-    let (mut whole, mut none, mut steps) = (0, 0, 0);
+    let mut whole = 0;
+    let mut none = 0;
+    let mut steps = 0;
     let dir = Path::new("/values");
     let id = SegmentId::value_segment(1);
     loop {

@@ -5,7 +5,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use super::timeline::{Effect, Loose, Seen, Timeline};
 use crate::history::{Call, History, Operation, Outcome, Response, Stamp, Watch};
 
-/// Facts about a history.
+/// The timelines of all keys of a history, and the revisions that its responses prove.
 #[derive(Debug)]
 pub(super) struct Facts<'a> {
     pub(super) operations: &'a [Operation],

@@ -51,7 +51,7 @@ pub enum Verdict {
 /// Results of all checkers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Report {
-    /// Violations.
+    /// The violations, up to [`Options::findings_max`] of each checker.
     pub findings: Vec<Finding>,
     /// Checks without a result.
     pub undecided: Vec<String>,

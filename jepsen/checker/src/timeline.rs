@@ -24,7 +24,7 @@ pub(super) struct Loose<'a> {
     pub(super) value: Option<&'a str>,
 }
 
-/// Timeline of a key.
+/// The writes of one key, and the metadata that responses have shown of it.
 #[derive(Debug, Default)]
 pub(super) struct Timeline<'a> {
     pub(super) key: &'a str,

@@ -17,7 +17,7 @@ const CLOCK_EVERY: u64 = 4096;
 
 /// Sequential model of an object.
 pub(super) trait Model {
-    /// State of the object.
+    /// The search caches each state that it has reached, so states should be small.
     type State: Clone + Eq + Hash;
 
     /// State before the first operation.
@@ -56,7 +56,6 @@ pub(super) struct Span {
     pub(super) class: Option<usize>,
 }
 
-/// Result of a search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Search {
     Linearizable,

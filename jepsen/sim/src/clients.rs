@@ -34,9 +34,9 @@ pub struct Clients {
     pub backups: Option<Arc<Mutex<Vec<backup::Chain>>>>,
     /// Workloads of the clients.
     pub workloads: Vec<Arc<dyn Workload>>,
-    /// Number of clients.
+    /// Number of clients that run the workloads, without the watchers.
     pub clients: usize,
-    /// Number of watchers.
+    /// Number of further clients that watch the keys of the workloads.
     pub watchers: usize,
     /// Operations per second of all clients together.
     pub rate: u32,

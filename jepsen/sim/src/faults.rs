@@ -53,7 +53,7 @@ impl Runner<'_> {
     }
 
     pub(crate) fn count_fault(&mut self, name: &str) {
-        *self.ran.faults.entry(name.to_owned()).or_default() += 1;
+        *self.result.faults.entry(name.to_owned()).or_default() += 1;
     }
 
     /// Records that the disk of a member may return EIO. It also does so between a power cut at a call and

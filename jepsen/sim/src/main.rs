@@ -193,18 +193,18 @@ fn play(args: &Args, load: Load) -> bool {
         seal(seed);
         run(&options)
     });
-    let Ok(ran) = simulation.join() else {
+    let Ok(result) = simulation.join() else {
         nezha_support::errln!("nezha-sim: the simulation panicked");
         return false;
     };
-    let line = SeedResult::of(seed, &ran);
+    let line = SeedResult::of(seed, &result);
     let passed = line.violations.is_empty();
     if args.json {
         nezha_support::outln!("{}", serde_json::to_string(&line).expect("a line of JSON"));
         return passed;
     }
     if args.timeline || !passed {
-        for line in &ran.timeline {
+        for line in &result.timeline {
             nezha_support::outln!("{line}");
         }
     }

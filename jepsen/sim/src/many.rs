@@ -19,7 +19,7 @@ const PROGRESS_SEEDS: u64 = 250;
 /// Result of one seed, printed as one line of JSON.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct SeedResult {
-    /// The seed.
+    /// The value of `--seed` that repeats the run.
     pub seed: u64,
     /// Round trips and syncs, in the form of `--conditions`.
     pub conditions: String,
@@ -51,22 +51,22 @@ pub struct SeedResult {
 
 impl SeedResult {
     /// Summarizes a run.
-    pub fn of(seed: u64, ran: &RunResult) -> SeedResult {
+    pub fn of(seed: u64, result: &RunResult) -> SeedResult {
         SeedResult {
             seed,
-            conditions: ran.conditions.to_string(),
-            violations: ran.violations.clone(),
-            operations: ran.history.operations.len() as u64,
-            ok: ran.ok as u64,
-            events: ran.history.watch_events() as u64,
-            compared_revisions: ran.compared_revisions,
-            renewals: ran.renewals,
-            revocations: ran.revocations,
-            restores: ran.restores,
-            simulated: ran.simulated.as_secs_f64(),
-            faults: ran.faults.clone(),
-            planned: ran.planned,
-            trace: ran.trace.clone(),
+            conditions: result.conditions.to_string(),
+            violations: result.violations.clone(),
+            operations: result.history.operations.len() as u64,
+            ok: result.ok as u64,
+            events: result.history.watch_events() as u64,
+            compared_revisions: result.compared_revisions,
+            renewals: result.renewals,
+            revocations: result.revocations,
+            restores: result.restores,
+            simulated: result.simulated.as_secs_f64(),
+            faults: result.faults.clone(),
+            planned: result.planned,
+            trace: result.trace.clone(),
         }
     }
 }
@@ -76,7 +76,7 @@ impl SeedResult {
 pub struct Load {
     /// Simulated duration of load and faults, in seconds.
     pub seconds: u64,
-    /// Kind of the runs.
+    /// Selects the faults that each run draws.
     pub schedule: Schedule,
     /// Replaces the conditions of each seed.
     pub conditions: Option<Conditions>,

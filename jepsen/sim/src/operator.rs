@@ -43,7 +43,7 @@ impl OperatorQueue {
         self.0.lock()
     }
 
-    /// Adds a request.
+    /// Queues a request. The operator executes one request at a time.
     pub fn push(&self, request: Request) {
         self.state().requests.push_back(request);
     }

@@ -31,7 +31,7 @@ impl Runner<'_> {
             ));
         }
         self.check_terms("without load");
-        self.ran.violations.is_empty()
+        self.result.violations.is_empty()
     }
 
     /// Checks that a cluster without faults keeps its leader under load, and acknowledges writes. (R28)

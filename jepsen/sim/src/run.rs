@@ -101,7 +101,7 @@ pub fn run(options: &RunOptions) -> RunResult {
         rng,
         conditions,
         trace: Sha256::new(),
-        ran: RunResult {
+        result: RunResult {
             conditions,
             planned: plan.len(),
             ..RunResult::default()
@@ -140,10 +140,10 @@ pub fn run(options: &RunOptions) -> RunResult {
             runner.restore_backups(std::mem::take(&mut backups.lock()));
         }
     }
-    runner.ran.violations.append(&mut signals.violations.lock());
-    runner.ran.compared_revisions = signals.compared_revisions.load(Ordering::Relaxed);
-    runner.ran.renewals = signals.renewals.load(Ordering::Relaxed);
-    runner.ran.revocations = signals.revocations.load(Ordering::Relaxed);
+    runner.result.violations.append(&mut signals.violations.lock());
+    runner.result.compared_revisions = signals.compared_revisions.load(Ordering::Relaxed);
+    runner.result.renewals = signals.renewals.load(Ordering::Relaxed);
+    runner.result.revocations = signals.revocations.load(Ordering::Relaxed);
     runner.check(recorder.history())
 }
 
@@ -301,7 +301,7 @@ impl Runner<'_> {
         for chain in chains {
             let has_log = chain.has_log();
             match backup::check_restore(chain, &self.invariants.model, &mut self.rng) {
-                Ok(()) => self.ran.restores += u64::from(has_log),
+                Ok(()) => self.result.restores += u64::from(has_log),
                 Err(error) => self.violated(format!("R27: {error:#}")),
             }
         }
@@ -329,20 +329,20 @@ impl Runner<'_> {
                 .update(serde_json::to_vec(watch).expect("watches can be written"));
         }
         let trace = self.trace.clone().finalize();
-        self.ran.trace = trace.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
-        self.ran.ok = history
+        self.result.trace = trace.iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+        self.result.ok = history
             .operations
             .iter()
             .filter(|operation| matches!(operation.outcome, nezha_checker::history::Outcome::Ok { .. }))
             .count();
-        if self.ran.violations.is_empty()
-            && self.ran.ok > OK_WITHOUT_EVENTS_MAX
+        if self.result.violations.is_empty()
+            && self.result.ok > OK_WITHOUT_EVENTS_MAX
             && history.watch_events() == 0
         {
             self.violated("no watch has received an event".to_owned());
         }
-        self.ran.history = history;
-        self.ran.simulated = self.sim.elapsed();
-        self.ran
+        self.result.history = history;
+        self.result.simulated = self.sim.elapsed();
+        self.result
     }
 }

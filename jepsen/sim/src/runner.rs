@@ -37,7 +37,7 @@ pub struct RunOptions {
     pub seed: u64,
     /// Simulated duration of load and faults, in a quick run.
     pub duration: Duration,
-    /// Kind of the run.
+    /// Selects the faults that the run draws.
     pub schedule: Schedule,
     /// Replaces the conditions of the seed.
     pub conditions: Option<Conditions>,
@@ -139,7 +139,7 @@ pub(crate) struct Runner<'a> {
     pub(crate) invariants: Invariants,
     pub(crate) rng: StdRng,
     pub(crate) trace: Sha256,
-    pub(crate) ran: RunResult,
+    pub(crate) result: RunResult,
 }
 
 impl<'a> Runner<'a> {
@@ -178,15 +178,15 @@ impl<'a> Runner<'a> {
     }
 
     pub(crate) fn say(&mut self, text: String) {
-        self.ran
+        self.result
             .timeline
             .push(format!("{:8.3} s  {text}", self.sim.elapsed().as_secs_f64()));
     }
 
     pub(crate) fn violated(&mut self, text: String) {
         self.say(format!("VIOLATION {text}"));
-        if self.ran.violations.len() < 20 {
-            self.ran.violations.push(text);
+        if self.result.violations.len() < 20 {
+            self.result.violations.push(text);
         }
     }
 
@@ -214,7 +214,7 @@ impl<'a> Runner<'a> {
         for panic in take_panics() {
             self.violated(panic);
         }
-        self.ran.violations.is_empty()
+        self.result.violations.is_empty()
     }
 
     pub(crate) fn check_invariants(&mut self) {
@@ -368,7 +368,7 @@ impl<'a> Runner<'a> {
     pub(crate) fn leader(&self) -> Option<usize> {
         let leads = |(position, host): (usize, &Arc<Host>)| {
             let metrics = host.running()?.raft.metrics();
-            let (id, _) = metrics.leader?;
+            let id = metrics.leader?.id;
             let me = metrics
                 .members
                 .iter()
@@ -415,7 +415,7 @@ impl<'a> Runner<'a> {
         patience: Duration,
         holds: impl Fn(&Runner<'a>) -> bool,
     ) -> bool {
-        if !self.ran.violations.is_empty() {
+        if !self.result.violations.is_empty() {
             return false;
         }
         let begun = self.sim.elapsed();

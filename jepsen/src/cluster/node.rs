@@ -27,13 +27,13 @@ const SIGNAL_HANDLER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A member with its addresses, its data directory, and its process while it runs.
 pub struct Node {
-    /// Name of the member.
+    /// The value of `--name`, such as `n1`.
     pub name: String,
-    /// Data directory.
+    /// The value of `--data-dir`.
     pub dir: PathBuf,
-    /// Client address.
+    /// The value of `--listen-client`, as `host:port`.
     pub client: String,
-    /// Peer address.
+    /// The value of `--listen-peer`, as `host:port`.
     pub peer: String,
     /// File with the output of all its processes.
     pub log: PathBuf,
@@ -139,7 +139,7 @@ impl Node {
             .with_context(|| format!("cannot stop {}", self.name))
     }
 
-    /// The running process.
+    /// Returns the process. Panics if the node is not started.
     pub fn process(&mut self) -> &mut Process {
         self.process
             .as_mut()

@@ -44,7 +44,7 @@ impl Process {
         })
     }
 
-    /// Process id.
+    /// Returns the process id. Another process may reuse it after the exit.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
@@ -156,7 +156,7 @@ impl Process {
         Ok(kib << 10)
     }
 
-    /// The whole log.
+    /// Returns the content of the log file, including the lines of earlier processes.
     pub fn log(&self) -> String {
         log_of(&self.log)
     }

@@ -94,7 +94,7 @@ pub struct Attack {
     pub request: &'static Request,
     /// The gRPC path of the calls, or their JSON path without the prefix `/v3/`.
     pub path: &'static str,
-    /// The protocol of the calls.
+    /// Whether the calls use gRPC or the JSON gateway.
     pub protocol: Protocol,
     /// How it misbehaves.
     pub way: Way,

@@ -275,7 +275,7 @@ impl<V: TargetCluster, A: Api> Executor<V, A> {
         &self.members
     }
 
-    /// The cluster.
+    /// Returns the cluster into which the faults are injected.
     pub fn cluster(&mut self) -> &mut V {
         &mut self.cluster
     }

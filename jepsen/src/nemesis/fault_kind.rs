@@ -247,12 +247,12 @@ impl FaultKind {
         self.row().1
     }
 
-    /// Group of the kind.
+    /// Returns the group whose name also selects this kind in `--only`.
     pub fn group(self) -> FaultGroup {
         self.row().2
     }
 
-    /// Short description.
+    /// Returns the line that describes this kind in `nezha-jepsen list`.
     pub fn about(self) -> &'static str {
         self.row().3
     }

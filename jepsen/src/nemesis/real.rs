@@ -33,7 +33,7 @@ pub struct ApiClient {
 }
 
 impl LocalCluster {
-    /// Wraps the cluster.
+    /// Makes `cluster` the target of a nemesis. Starts no process.
     pub fn new(cluster: IsolatedCluster) -> LocalCluster {
         LocalCluster {
             cluster,
@@ -42,7 +42,7 @@ impl LocalCluster {
         }
     }
 
-    /// The cluster.
+    /// Returns the namespaces, disks and processes of the members.
     pub fn cluster(&self) -> &IsolatedCluster {
         &self.cluster
     }

@@ -18,13 +18,13 @@ const GAP: (Duration, Duration) = (Duration::from_millis(600), Duration::from_mi
 pub struct PlannedFault {
     /// Start, since the start of the nemesis.
     pub at: Duration,
-    /// Kind of the fault.
+    /// Selects the injection, and the variant of `parameters`.
     pub kind: FaultKind,
     /// Affected members, chosen when the fault is injected.
     pub target: Target,
     /// Time until the fault is undone; zero if it ends immediately.
     pub duration: Duration,
-    /// Parameters of the kind.
+    /// [`Parameters::None`] if the kind has no parameters.
     pub parameters: Parameters,
 }
 
@@ -117,7 +117,7 @@ pub struct PowerCut {
 /// What is stalled before a power cut, so that more data is unsynced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stalled {
-    /// Nothing.
+    /// All writes and syncs continue until the power cut.
     None,
     /// All writes of the disks.
     Disks,
@@ -154,9 +154,9 @@ pub enum Syscalls {
 /// Maintenance that runs first in a burst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Maintenance {
-    /// Gc.
+    /// Starts a gc job on all members.
     Gc,
-    /// Log purge.
+    /// Purges the flushed log entries of all members.
     Purge,
 }
 
@@ -174,9 +174,9 @@ pub enum BurstFault {
 /// Faults in the order of their start; they may overlap.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Schedule {
-    /// Seed of the schedule.
+    /// The seed from which the faults were drawn.
     pub seed: u64,
-    /// The faults.
+    /// Sorted by [`PlannedFault::at`].
     pub faults: Vec<PlannedFault>,
 }
 

@@ -59,7 +59,7 @@ impl Undo {
 /// An injected fault that has not ended.
 #[derive(Clone, Debug)]
 pub struct ActiveFault {
-    /// Kind of the fault.
+    /// Decides which process exits the fault explains.
     pub kind: FaultKind,
     /// Number of the fault in the history.
     pub number: usize,

@@ -24,17 +24,17 @@ pub use verdict::RunOutcome;
 /// Everything that is known about a run at its end.
 #[derive(Clone, Debug)]
 pub struct Run<'a> {
-    /// From which workload and faults follow.
+    /// The seed from which the operations and the faults were drawn.
     pub seed: u64,
     /// The command line that repeats the run.
     pub command: String,
-    /// What was tested: version and commit.
+    /// The versions that the members have reported, as text.
     pub version: String,
     /// When it started, in milliseconds since 1970.
     pub started_unix_ms: u64,
     /// Facts about the machine, in the order in which they are shown.
     pub machine: Vec<(String, String)>,
-    /// Options of the run, likewise.
+    /// Names and values of the options of the run, in the order in which they are shown.
     pub options: Vec<(String, String)>,
     /// Names of the members at the start; those that joined later are known from the faults.
     pub members: Vec<String>,
@@ -59,16 +59,16 @@ pub struct Run<'a> {
 /// Something that has to happen in a run, or it shows nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Requirement {
-    /// What.
+    /// The counted quantity, such as "percent of operations that succeed".
     pub what: String,
-    /// How often at least.
+    /// The lowest value with which the run is valid: a count or a percentage.
     pub needed: u64,
-    /// How often it did.
+    /// The value that the run has reached, in the unit of `needed`.
     pub happened: u64,
 }
 
 impl Requirement {
-    /// Whether it happened often enough.
+    /// Whether the run has reached the needed value.
     pub fn met(&self) -> bool {
         self.happened >= self.needed
     }
@@ -77,7 +77,7 @@ impl Requirement {
 /// A fault that took the leader away. Times are nanoseconds since the start of the run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failover {
-    /// Kind of the fault.
+    /// Name of the kind of the fault, such as `kill`.
     pub fault: String,
     /// Name of the leader.
     pub member: String,
@@ -92,11 +92,11 @@ pub struct Failover {
 pub struct LogFile {
     /// Its name in `logs/`, such as `n1.log`.
     pub name: String,
-    /// Where it is now.
+    /// The file that is copied into `logs/`.
     pub path: PathBuf,
 }
 
-/// Writes the folder of a run, but for its page.
+/// Writes the folder of a run, except for `index.html`.
 ///
 /// Errors: the first file that could not be written. The verdict comes first, so that it survives a later
 /// failure.

@@ -18,7 +18,7 @@ use nezha_checker::{Finding, Verdict, history};
 pub enum RunOutcome {
     /// Everything was checked and right, and everything that had to happen did.
     Passed,
-    /// A response contradicts the promises of the store. Stands whatever else went wrong.
+    /// A response violates a guarantee of the store. This takes precedence over all other outcomes.
     Violated,
     /// The harness failed: the run shows nothing.
     HarnessFailed,

@@ -39,7 +39,7 @@ pub struct Hunt<'a> {
     pub only: Option<&'a str>,
     /// Number of these bugs to choose at random.
     pub pick: Option<usize>,
-    /// Time limit for each bug.
+    /// Time limit for each bug, in minutes.
     pub minutes: u64,
     /// Seed of the choice and of the runs; `None` means random.
     pub seed: Option<u64>,
@@ -87,14 +87,14 @@ fn hunt_one(recipe: &Recipe, kvd: &Path, dir: &Path, seed: u64, budget: Duration
     let mut attempt = 0;
     while started.elapsed() < budget {
         let options = recipe.options(kvd, dir, seed + attempt, seconds, true);
-        let ran = run(&options).with_context(|| format!("run with {} failed", recipe.bug))?;
-        operations += ran.operations;
-        if let Some(check) = found_by(&ran) {
+        let result = run(&options).with_context(|| format!("run with {} failed", recipe.bug))?;
+        operations += result.operations;
+        if let Some(check) = found_by(&result) {
             found = Ok(check);
             break;
         }
-        if ran.outcome == RunOutcome::HarnessFailed {
-            found = Err(format!("not found; harness failed, see {}", ran.dir.display()));
+        if result.outcome == RunOutcome::HarnessFailed {
+            found = Err(format!("not found; harness failed, see {}", result.dir.display()));
         }
         attempt += 1;
         seconds = (seconds * 2).min(LATER_SECONDS_MAX);
@@ -110,8 +110,8 @@ fn hunt_one(recipe: &Recipe, kvd: &Path, dir: &Path, seed: u64, budget: Duration
 }
 
 /// Names of the checks that found a violation.
-fn found_by(ran: &RunResult) -> Option<String> {
-    let mut checks: Vec<&str> = ran
+fn found_by(result: &RunResult) -> Option<String> {
+    let mut checks: Vec<&str> = result
         .findings
         .iter()
         .map(|finding| finding.check.as_str())

@@ -29,7 +29,7 @@ pub struct Plan<'a> {
     pub endpoints: &'a [String],
     /// Workloads of the clients.
     pub workloads: &'a [Arc<dyn Workload>],
-    /// Number of clients.
+    /// Number of concurrent clients. Each runs one operation at a time.
     pub clients: usize,
     /// Target rate of all clients together, in operations per second.
     pub rate: u32,

@@ -50,11 +50,11 @@ pub struct RunResult {
     pub outcome: RunOutcome,
     /// Directory with the results.
     pub dir: PathBuf,
-    /// Violations.
+    /// Violations of the guarantees of the store; empty if none was found.
     pub findings: Vec<Finding>,
     /// Number of operations in the history.
     pub operations: usize,
-    /// Total duration.
+    /// Wall-clock time of the run in seconds, including the start and the checks.
     pub seconds: f64,
     /// Outcome, seed and counts, as text.
     pub summary: String,

@@ -33,7 +33,7 @@ impl Console {
         }
     }
 
-    /// Writes a line.
+    /// Writes a line to stderr, unless the console is quiet.
     pub fn say(&self, text: &str) {
         if !self.quiet {
             self.write(&format!("{}{text}\n", self.clear()));

@@ -7,12 +7,12 @@ use nezha_checker::history::TxnKey;
 
 use super::client::Client;
 
-/// A workload.
+/// Generates the operations of clients on the keys below `<name>/`.
 pub trait Workload: Send + Sync {
     /// Name of the workload and prefix of its keys.
     fn name(&self) -> &'static str;
 
-    /// Short description.
+    /// Returns the line that describes the workload in `nezha-jepsen list`.
     fn about(&self) -> &'static str;
 
     /// Relative number of clients in a mixed run.
@@ -30,7 +30,7 @@ pub trait Workload: Send + Sync {
 /// Final read of all keys of a workload, after all faults are repaired.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FinalRead {
-    /// A scan.
+    /// A scan of all keys below the prefix of the workload.
     Scan,
     /// A transaction that reads these keys.
     Txn(Vec<TxnKey>),

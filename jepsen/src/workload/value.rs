@@ -8,7 +8,7 @@ use std::fmt::Write;
 
 /// Separator after the name.
 const END: u8 = b'\n';
-/// Longest name.
+/// Maximum length of the name of a value, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
 /// Creates the name of a value of `len` bytes; `label` must be unique in the run, without `~` and line

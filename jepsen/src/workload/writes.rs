@@ -20,7 +20,7 @@ pub struct Writes {
     pub name: &'static str,
     /// Number of keys that each client overwrites and deletes; `None` for a new key in each write.
     pub reused_keys: Option<usize>,
-    /// Sizes of the values.
+    /// Draws the length of each value, in bytes.
     pub size_of: SizeOf,
 }
 

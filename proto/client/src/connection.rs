@@ -34,13 +34,26 @@ pub(crate) struct Connection {
     /// Each waiting call has a clone.
     waiting: Arc<()>,
     pipelined: bool,
-    pipeline: Mutex<Option<(Pipeline, Instant)>>,
-    position: Mutex<Option<(Position, Instant)>>,
+    pipeline: Mutex<Option<OpenPipeline>>,
+    position: Mutex<Option<ReceivedPosition>>,
     /// Held by the call that requests a new position.
     pub(crate) renewing: tokio::sync::Mutex<()>,
 }
 
-/// What the server has stated for the ids of writes.
+/// The pipeline that new operations use.
+struct OpenPipeline {
+    pipeline: Pipeline,
+    opened_at: Instant,
+}
+
+/// The last position that the server has returned.
+#[derive(Clone, Copy)]
+struct ReceivedPosition {
+    position: Position,
+    at: Instant,
+}
+
+/// The leader and the log index from which the client creates the ids of writes.
 #[derive(Clone, Copy)]
 pub(crate) struct Position {
     pub(crate) term: u64,
@@ -82,12 +95,13 @@ impl Connection {
 
     /// Returns the position, unless it has reached `age_max`.
     pub(crate) fn position(&self, age_max: Duration) -> Option<Position> {
-        let (position, received_at) = (*self.position.lock())?;
-        (received_at.elapsed() < age_max).then_some(position)
+        let received = (*self.position.lock())?;
+        (received.at.elapsed() < age_max).then_some(received.position)
     }
 
     pub(crate) fn set_position(&self, position: Position) {
-        *self.position.lock() = Some((position, Instant::now()));
+        let at = Instant::now();
+        *self.position.lock() = Some(ReceivedPosition { position, at });
     }
 
     /// Makes the next write request a position, because the leader may have changed.
@@ -109,7 +123,7 @@ impl Connection {
     /// Replaces the pipeline of a member that hangs or has no leader. A balancer may then choose another one.
     pub(crate) fn replace_failed_pipeline(&self) {
         let mut pipeline = self.pipeline.lock();
-        pipeline.take_if(|(_, opened)| opened.elapsed() >= PIPELINE_AGE_MIN);
+        pipeline.take_if(|open| open.opened_at.elapsed() >= PIPELINE_AGE_MIN);
     }
 
     /// Waits for a call on this connection. Returns `None` after `timeout` without progress, or at
@@ -195,10 +209,13 @@ impl Connection {
     fn pipeline(&self) -> Pipeline {
         let mut current = self.pipeline.lock();
         match &*current {
-            Some((pipeline, opened)) if !pipeline.should_reopen(*opened) => pipeline.clone(),
+            Some(open) if !open.pipeline.should_reopen(open.opened_at) => open.pipeline.clone(),
             _ => {
                 let pipeline = Pipeline::open(self.channel.clone());
-                *current = Some((pipeline.clone(), Instant::now()));
+                *current = Some(OpenPipeline {
+                    pipeline: pipeline.clone(),
+                    opened_at: Instant::now(),
+                });
                 pipeline
             }
         }

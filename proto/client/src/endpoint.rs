@@ -87,6 +87,13 @@ struct ConnectionState {
     misdirected: Penalty,
 }
 
+/// The current connection of an endpoint.
+pub(crate) struct OpenConnection {
+    pub(crate) connection: Arc<Connection>,
+    /// Identifies `connection` among those of the endpoint; see [`Endpoint::disconnect`].
+    pub(crate) generation: u64,
+}
+
 /// A failed attempt to connect.
 #[derive(Clone)]
 struct DialFailure {
@@ -150,9 +157,8 @@ impl Endpoint {
         self.node_id.store(node_id, Ordering::Relaxed);
     }
 
-    /// Returns the open connection and its generation. Drops a connection that leads to another member or
-    /// cluster.
-    fn open_connection(&self, state: &mut ConnectionState) -> Option<(Arc<Connection>, u64)> {
+    /// Returns the open connection. Drops a connection that leads to another member or cluster.
+    fn open_connection(&self, state: &mut ConnectionState) -> Option<OpenConnection> {
         let channel = &state.connection.as_ref()?.channel;
         if channel.is_misdirected(self.node_id.load(Ordering::Relaxed)) && !state.misdirected.is_active() {
             state.misdirected.extend();
@@ -161,16 +167,16 @@ impl Endpoint {
             // member list sets it again.
             self.expect_member(0);
         }
-        Some((state.connection.clone()?, state.generation))
+        Some(OpenConnection {
+            connection: state.connection.clone()?,
+            generation: state.generation,
+        })
     }
 
-    /// Returns the open connection, or opens one; also returns its generation.
+    /// Returns the open connection, or opens one.
     ///
     /// Concurrent callers share one attempt and its error.
-    pub(crate) async fn connect(
-        self: &Arc<Self>,
-        timeout: Duration,
-    ) -> Result<(Arc<Connection>, u64), String> {
+    pub(crate) async fn connect(self: &Arc<Self>, timeout: Duration) -> Result<OpenConnection, String> {
         if let Ok(mut state) = self.state.try_lock()
             && let Some(open) = self.open_connection(&mut state)
         {
@@ -200,10 +206,7 @@ impl Endpoint {
     }
 
     /// Starts to connect unless an attempt is running. Waits briefly, and only if no attempt has failed.
-    async fn connect_in_background(
-        self: &Arc<Self>,
-        timeout: Duration,
-    ) -> Result<(Arc<Connection>, u64), String> {
+    async fn connect_in_background(self: &Arc<Self>, timeout: Duration) -> Result<OpenConnection, String> {
         let pending = || Err("no connection to this advertised address yet".to_owned());
         let Ok(mut state) = self.state.clone().try_lock_owned() else {
             return pending();
@@ -229,7 +232,7 @@ impl Endpoint {
     }
 
     /// Opens a connection within the connect timeout, and records the result in `state`.
-    async fn dial(&self, state: &mut ConnectionState) -> Result<(Arc<Connection>, u64), String> {
+    async fn dial(&self, state: &mut ConnectionState) -> Result<OpenConnection, String> {
         let dialed = self.dialer.connect(self.transport.clone()).await;
         let channel = dialed.map_err(|error| cause_of(&error)).inspect_err(|cause| {
             state.last_failure = Some(DialFailure {
@@ -244,7 +247,10 @@ impl Endpoint {
         state.generation += 1;
         state.connection = Some(connection.clone());
         state.last_failure = None;
-        Ok((connection, state.generation))
+        Ok(OpenConnection {
+            connection,
+            generation: state.generation,
+        })
     }
 
     /// Finds out in the background which member responds at this address, unless that is known.
@@ -255,7 +261,7 @@ impl Endpoint {
         let this = self.clone();
         let timeout = self.connect_timeout;
         tokio::spawn(async move {
-            if let Ok((connection, _)) = this.connect(timeout).await {
+            if let Ok(OpenConnection { connection, .. }) = this.connect(timeout).await {
                 // This call needs no login.
                 let request = UnaryRequest::new(AuthServiceMethods::AUTH_STATUS, AuthStatusRequest {});
                 let mut channel = connection.channel.clone();

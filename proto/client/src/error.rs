@@ -32,9 +32,9 @@ pub enum ClientError {
     /// An endpoint that is not `host:port`.
     #[error("endpoint {endpoint:?}: {reason}; write it as host:port")]
     InvalidEndpoint {
-        /// As given.
+        /// The text that the caller has passed; empty if the list of endpoints is empty.
         endpoint: String,
-        /// What is wrong with it.
+        /// The part that is missing or invalid, such as `no port`.
         reason: String,
     },
     /// A certificate file is missing or invalid.
@@ -43,9 +43,9 @@ pub enum ClientError {
     /// The server rejected the request, which had no effect.
     #[error("{endpoint}: {}", error.message)]
     Refused {
-        /// Endpoint that responded.
+        /// Endpoint that responded, `host:port`.
         endpoint: String,
-        /// Its error.
+        /// The decoded gRPC status, with its code and its reason.
         error: Box<ApiError>,
     },
     /// The write was sent, and no member has reported its outcome in time. It takes effect once, or never.
@@ -53,7 +53,7 @@ pub enum ClientError {
         "{endpoint}: outcome unknown: {cause}; the write may or may not take effect, read before retrying"
     )]
     OutcomeUnknown {
-        /// Endpoint that received the write.
+        /// Endpoint that received the write, `host:port`.
         endpoint: String,
         /// Why there is no definite response.
         cause: String,
@@ -77,7 +77,7 @@ pub enum ClientError {
         cause: String,
         /// Whether the history no longer has the revision. Otherwise a new scan may continue at it.
         is_compacted: bool,
-        /// Progress of the scan.
+        /// The revision and the last returned key, with which a new scan can continue.
         at: Box<ScanPosition>,
     },
     /// Other writes have changed keys that a transaction has read. It had no effect.
@@ -102,7 +102,7 @@ pub enum ClientError {
     LeaseNotRenewed {
         /// Minimum time since the last renewal.
         elapsed: Duration,
-        /// Time to live of the lease.
+        /// Time after its last renewal at which the lease expires, as the server has granted it.
         ttl: Duration,
     },
     /// A session was closed during an outage. Its lease expires after the TTL.
@@ -114,17 +114,17 @@ pub enum ClientError {
          or list its address in --endpoints"
     )]
     WrongMember {
-        /// Endpoint that responded.
+        /// Endpoint that responded, `host:port`.
         endpoint: String,
         /// Name of the intended member.
         expected: String,
-        /// The member that responded.
+        /// Name of the member that responded, or a note that it belongs to another cluster.
         found: String,
     },
     /// The response violates the API.
     #[error("{endpoint}: malformed response: {what}")]
     Malformed {
-        /// Endpoint that responded.
+        /// Endpoint that responded, `host:port`.
         endpoint: String,
         /// What is missing or wrong.
         what: String,
@@ -150,9 +150,9 @@ impl ClientError {
 /// Progress of a scan.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScanPosition {
-    /// Returned rows.
+    /// Number of rows that the caller has received. Buffered rows do not count.
     pub rows: u64,
-    /// Returned key and value bytes.
+    /// Total length of the keys and values of these rows, in bytes.
     pub bytes: u64,
     /// Revision of the state that is read: pass it as `revision` to continue in this state.
     pub revision: u64,
@@ -163,11 +163,11 @@ pub struct ScanPosition {
 /// Why one endpoint did not serve a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndpointFailure {
-    /// `host:port`.
+    /// Address of the endpoint, `host:port` without a scheme.
     pub endpoint: String,
-    /// Kind of failure.
+    /// The class of the failure, for programs to match on.
     pub kind: FailureKind,
-    /// Description of the cause.
+    /// The error of the server or of the connection, for people to read.
     pub cause: String,
 }
 

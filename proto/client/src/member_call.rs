@@ -8,6 +8,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::call::{HasHeader, ResponseFuture, TOKEN_RETRIES_MAX, required_header};
+use super::endpoint::OpenConnection;
 use super::retry::{AttemptError, CallKind, classify, needs_new_connection, timeout_error};
 use super::rpc::{MemberIdentity, UnaryRequest};
 use super::{Client, ClientError, EndpointFailure};
@@ -23,7 +24,7 @@ pub(crate) struct Addressee {
 
 impl Client {
     /// Returns a clone whose maintenance calls and backup reads are served only by this member. Another
-    /// member that receives such a call relays it, as of a version after 0.3.0.
+    /// member that receives such a call relays it, as of version 0.4.0.
     ///
     /// The clone sends these calls to `via` if it is set, instead of their `endpoint`.
     pub fn for_member(&self, cluster_id: u64, member_id: u64, via: Option<String>) -> Client {
@@ -97,7 +98,10 @@ impl Client {
             let error = loop {
                 let remaining = deadline.saturating_duration_since(Instant::now());
                 let connecting = self.connect_and_log_in(&endpoint, remaining, remaining, deadline);
-                let (connection, generation) = match connecting.await {
+                let OpenConnection {
+                    connection,
+                    generation,
+                } = match connecting.await {
                     Ok(connected) => connected,
                     Err(error) => break error,
                 };

@@ -23,7 +23,7 @@ pub(crate) struct Pool {
 struct Discovered {
     /// Id of the leader in the last response.
     leader_id: Option<u64>,
-    /// Its advertised address.
+    /// The endpoint at the leader's advertised address.
     leader: Option<Arc<Endpoint>>,
     /// Endpoints that are not configured, by address.
     others: BTreeMap<String, Arc<Endpoint>>,

@@ -12,9 +12,11 @@ use super::ClientOptions;
 use super::connection::{Connection, Position};
 use super::rpc::UnaryRequest;
 
-/// Age of a position from which one write requests a new one, and from which all writes wait for this. A
-/// member can resolve an outcome only if it remembers all writes since the position.
+/// Age of a position from which one write requests a new one. A member can resolve an outcome only if it
+/// remembers all writes since the position.
 const POSITION_AGE: Duration = Duration::from_millis(500);
+
+/// Age of a position from which all writes wait for a new one.
 const POSITION_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// One copy of a write.

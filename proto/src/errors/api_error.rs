@@ -26,11 +26,11 @@ pub type CallError = Box<ApiError>;
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct ApiError {
-    /// gRPC code.
+    /// The gRPC status code. Several reasons share one code, so prefer `reason` if it is set.
     pub code: Code,
     /// Reason, if a Nezha server returned the error and this client knows the reason.
     pub reason: Option<Reason>,
-    /// Text of the error.
+    /// What failed and the next step, for people to read.
     pub message: String,
     /// Cause of an unknown outcome, without the next step.
     pub cause: Option<String>,
@@ -42,7 +42,7 @@ pub struct ApiError {
     pub proposed: Option<bool>,
     /// Minimum delay before a retry.
     pub retry_after: Option<Duration>,
-    /// Invalid fields and their descriptions.
+    /// For each invalid field of the request: its name, and what is wrong with it.
     pub violations: Vec<(String, String)>,
     /// The exceeded limit in bytes.
     pub limit: Option<u64>,
@@ -112,7 +112,8 @@ impl From<CallError> for Status {
         let Some(reason) = error.reason else {
             return Status::new(error.code, error.message);
         };
-        let (mut details, mut trailers) = (*error.details, MetadataMap::new());
+        let mut details = *error.details;
+        let mut trailers = MetadataMap::new();
         let mut metadata = details
             .error_info()
             .map(|info| info.metadata.clone())

@@ -274,19 +274,22 @@ pub fn plain(code: Code, message: impl Into<String>) -> CallError {
 
 fn of_reason(reason: Reason, node: &str, text: String) -> CallError {
     let mut error = plain(reason.code(), text);
-    (error.reason, error.node) = (Some(reason), node.to_owned());
+    error.reason = Some(reason);
+    error.node = node.to_owned();
     error
 }
 
 fn transient(reason: Reason, node: &str, text: String, retry_after: Duration) -> CallError {
     let mut error = of_reason(reason, node, text);
-    (error.proposed, error.retry_after) = (Some(false), Some(retry_after));
+    error.proposed = Some(false);
+    error.retry_after = Some(retry_after);
     error
 }
 
 fn proposed(reason: Reason, node: &str, text: String, cause: &str) -> CallError {
     let mut error = of_reason(reason, node, text);
-    (error.proposed, error.cause) = (Some(true), Some(cause.to_owned()));
+    error.proposed = Some(true);
+    error.cause = Some(cause.to_owned());
     error
 }
 

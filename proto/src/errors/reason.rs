@@ -2,6 +2,15 @@ use std::fmt;
 
 use tonic::Code;
 
+/// The properties of one reason.
+struct Row {
+    reason: Reason,
+    /// The value of `google.rpc.ErrorInfo.reason`.
+    name: &'static str,
+    code: Code,
+    is_transient: bool,
+}
+
 /// Defines [`Reason`] and [`TABLE`], in the same order.
 macro_rules! reasons {
     ($($(#[$doc:meta])* $reason:ident: $name:literal, $code:ident, $is_transient:literal;)*) => {
@@ -12,8 +21,12 @@ macro_rules! reasons {
             $($(#[$doc])* $reason,)*
         }
 
-        const TABLE: &[(Reason, &str, Code, bool)] =
-            &[$((Reason::$reason, $name, Code::$code, $is_transient)),*];
+        const TABLE: &[Row] = &[$(Row {
+            reason: Reason::$reason,
+            name: $name,
+            code: Code::$code,
+            is_transient: $is_transient,
+        }),*];
     };
 }
 
@@ -100,30 +113,30 @@ reasons! {
 impl Reason {
     /// Returns every reason, for documentation and tests.
     pub fn all() -> impl Iterator<Item = Reason> {
-        TABLE.iter().map(|row| row.0)
+        TABLE.iter().map(|row| row.reason)
     }
 
     /// Returns the name on the wire, such as `NOT_LEADER`.
     pub fn as_str(self) -> &'static str {
-        self.row().1
+        self.row().name
     }
 
     /// Returns the gRPC status code of the reason.
     pub fn code(self) -> Code {
-        self.row().2
+        self.row().code
     }
 
     /// Whether the same request may succeed later or on another member. A write also needs `proposed=false`.
     pub fn is_transient(self) -> bool {
-        self.row().3
+        self.row().is_transient
     }
 
     /// Returns the reason with this name on the wire.
     pub fn parse(name: &str) -> Option<Reason> {
-        TABLE.iter().find(|row| row.1 == name).map(|row| row.0)
+        TABLE.iter().find(|row| row.name == name).map(|row| row.reason)
     }
 
-    fn row(self) -> &'static (Reason, &'static str, Code, bool) {
+    fn row(self) -> &'static Row {
         &TABLE[self as usize]
     }
 }

@@ -21,7 +21,7 @@ const VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
 /// Validity of a CA in a directory, which renews certificates many times.
 const STORED_CA_VALIDITY: Duration = VALIDITY.saturating_mul(20);
 
-/// A certificate authority.
+/// A certificate authority with its private key. It signs certificates and revocation lists.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     cert: String,
@@ -29,9 +29,9 @@ pub struct Authority {
 
 /// A certificate and its private key, both PEM.
 pub struct IssuedCertificate {
-    /// The certificate.
+    /// One X.509 certificate without its issuers, PEM.
     pub cert: String,
-    /// Its private key.
+    /// The private key, unencrypted PKCS #8 in PEM.
     pub key: String,
     serial: SerialNumber,
 }

@@ -12,7 +12,7 @@ static POLICY: OnceLock<CipherPolicy> = OnceLock::new();
 pub struct CipherPolicy {
     /// IANA's names of the allowed suites of TLS 1.2; `None`: all.
     pub tls12_suites: Option<Vec<String>>,
-    /// Whether TLS 1.3 is forbidden.
+    /// Removes all suites of TLS 1.3, so that connections use TLS 1.2. Otherwise all of them are allowed.
     pub forbids_tls13: bool,
 }
 
@@ -35,7 +35,7 @@ impl CipherPolicy {
     }
 }
 
-/// Returns rustls's crypto provider.
+/// Returns rustls's crypto provider, with only the suites that the installed policy allows.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
     let mut provider = aws_lc_rs::default_provider();
     if let Some(policy) = POLICY.get() {

@@ -35,7 +35,7 @@ impl ClusterCertificates {
         Ok(Self { ca, dir })
     }
 
-    /// The CA.
+    /// Returns the CA that has issued the files, to issue further certificates.
     pub fn ca(&self) -> &Authority {
         &self.ca
     }
@@ -51,7 +51,7 @@ impl ClusterCertificates {
         Ok(member_options(&cert, &key, &self.dir.join("ca.pem")))
     }
 
-    /// Returns the options of clients.
+    /// Returns the options of a client that trusts the CA, and presents the certificate of [`ADMIN_NAME`].
     pub fn client_options(&self) -> ConnectorOptions {
         ConnectorOptions {
             trusted_ca_file: Some(self.dir.join("ca.pem")),

@@ -55,7 +55,6 @@ impl ConnectorOptions {
         Ok(hasher.finish())
     }
 
-    /// Reads and parses the files.
     fn load(&self) -> Result<LoadedConfig, TlsError> {
         // The hash comes first, so that the next connection notices a file that changes in between.
         let files_hash = self.files_hash()?;

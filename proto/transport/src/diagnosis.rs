@@ -45,17 +45,17 @@ pub(crate) fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certi
 }
 
 /// Returns why the TLS library cannot accept a chain, which starts with the end entity.
-pub(crate) fn unsupported_chain(chain: &[X509Certificate<'_>], purpose: Presenter) -> Option<String> {
+pub(crate) fn unsupported_chain(chain: &[X509Certificate<'_>], presenter: Presenter) -> Option<String> {
     let (end_entity, issuers) = chain.split_first()?;
     let is_self_issued = |certificate: &X509Certificate<'_>| certificate.subject() == certificate.issuer();
     if end_entity.version() != X509Version::V3 {
         return Some(VERSION_1.to_owned());
     }
-    if !purpose.is_allowed_by(end_entity) {
+    if !presenter.is_allowed_by(end_entity) {
         return Some(format!(
             "the extended key usage of the certificate lacks {}: issue it again, for example: openssl x509 \
              -req ... -extfile <(echo extendedKeyUsage=serverAuth,clientAuth; echo subjectAltName=DNS:HOST)",
-            purpose.name()
+            presenter.key_usage()
         ));
     }
     if end_entity.is_ca() {

@@ -9,9 +9,9 @@ pub enum TlsError {
     /// A file cannot be read, or has an invalid format.
     #[error("TLS: {file}: {reason}")]
     File {
-        /// The file.
+        /// Path of the certificate, key or revocation list, for display.
         file: String,
-        /// What is wrong.
+        /// The I/O error or the defect of the contents, with the fix if one is known.
         reason: String,
     },
     /// The options or the certificate are invalid.

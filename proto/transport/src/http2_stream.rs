@@ -16,7 +16,7 @@ const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// starts with it.
 const TLS_ALERT: u8 = 0x15;
 
-/// The bytes of a connection.
+/// A connection of any kind: TCP, TLS or simulated. Combines the I/O traits for a trait object.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}

@@ -49,8 +49,15 @@ struct ChannelState {
     created: Instant,
     /// The expected cluster; 0 until it is known.
     cluster_id: Arc<AtomicU64>,
-    /// Cluster and member of the last response; both are 0 if the server has stated no identity.
-    responder: Mutex<Option<(u64, u64)>>,
+    /// `None` before the first response.
+    responder: Mutex<Option<Responder>>,
+}
+
+/// The sender of the last response. Both ids are 0 if the server has stated no identity.
+#[derive(Clone, Copy)]
+struct Responder {
+    cluster_id: u64,
+    node_id: u64,
 }
 
 impl MemberChannel {
@@ -78,22 +85,23 @@ impl MemberChannel {
     pub fn pin_cluster(&self) {
         let expected = &self.state.cluster_id;
         if expected.load(Ordering::Relaxed) == 0
-            && let Some((found, _)) = *self.state.responder.lock()
+            && let Some(found) = *self.state.responder.lock()
         {
-            let _ = expected.compare_exchange(0, found, Ordering::Relaxed, Ordering::Relaxed);
+            let _ = expected.compare_exchange(0, found.cluster_id, Ordering::Relaxed, Ordering::Relaxed);
         }
     }
 
     /// Returns the id of the member that has sent the last response; 0 if it is unknown.
     pub fn responder(&self) -> u64 {
-        self.state.responder.lock().map_or(0, |(_, node_id)| node_id)
+        self.state.responder.lock().map_or(0, |found| found.node_id)
     }
 
     /// Returns whether the channel must be replaced, because the last response was not from member `node_id`
     /// (0: any member) of the expected cluster.
     pub fn is_misdirected(&self, node_id: u64) -> bool {
         let cluster_id = self.state.cluster_id.load(Ordering::Relaxed);
-        let is_other = |(cluster, node)| cluster != cluster_id || ![0, node].contains(&node_id);
+        let is_other =
+            |found: Responder| found.cluster_id != cluster_id || ![0, found.node_id].contains(&node_id);
         cluster_id != 0
             && self.state.responder.lock().is_some_and(is_other)
             && self.state.created.elapsed() >= REPLACE_AGE_MIN
@@ -121,7 +129,10 @@ impl Service<Request<Body>> for MemberChannel {
         Box::pin(async move {
             let response = response.await?;
             let number = |name| header_number(response.headers(), name);
-            *state.responder.lock() = Some((number(CLUSTER_ID_HEADER), number(FROM_HEADER)));
+            *state.responder.lock() = Some(Responder {
+                cluster_id: number(CLUSTER_ID_HEADER),
+                node_id: number(FROM_HEADER),
+            });
             Ok(response)
         })
     }

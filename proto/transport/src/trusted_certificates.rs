@@ -17,16 +17,16 @@ pub(crate) enum Presenter {
 }
 
 impl Presenter {
-    /// Name of the extended key usage in openssl.
-    pub(crate) fn name(self) -> &'static str {
+    /// Returns openssl's name of the extended key usage that the certificate of this side needs.
+    pub(crate) fn key_usage(self) -> &'static str {
         match self {
             Self::Server => "serverAuth",
             Self::Client => "clientAuth",
         }
     }
 
-    /// Whether `certificate` has this extended key usage, or no such extension. This is the rule of
-    /// rustls-webpki.
+    /// Whether `certificate` has the extended key usage of this side, or no such extension. This is the
+    /// rule of rustls-webpki.
     pub(crate) fn is_allowed_by(self, certificate: &X509Certificate<'_>) -> bool {
         certificate.extended_key_usage().is_ok_and(|usage| {
             usage.is_none_or(|usage| match self {
@@ -52,7 +52,7 @@ impl TrustedCertificates {
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        purpose: Presenter,
+        presenter: Presenter,
         error: Error,
     ) -> Result<(), Error> {
         let Error::InvalidCertificate(mut error) = error else {
@@ -66,7 +66,7 @@ impl TrustedCertificates {
         {
             let parsed = parse(end_entity).ok_or(CertificateError::BadEncoding)?;
             let allows_any = matches!(parsed.extended_key_usage(), Ok(Some(usage)) if usage.value.any);
-            if allows_any || purpose.is_allowed_by(&parsed) {
+            if allows_any || presenter.is_allowed_by(&parsed) {
                 return self.check_revocation(&parsed);
             }
             error = CertificateError::InvalidPurpose;
@@ -83,7 +83,7 @@ impl TrustedCertificates {
                     .map_while(parse)
                     .collect();
                 self.unsupported_issuer(&chain)
-                    .or_else(|| unsupported_chain(&chain, purpose))
+                    .or_else(|| unsupported_chain(&chain, presenter))
             }
             _ => None,
         };

@@ -216,7 +216,8 @@ fn retention_ignores_times() {
 #[tokio::test]
 async fn no_link_in_a_target_is_followed() {
     let dir = tempfile::tempdir().unwrap();
-    let (folder, outside) = (dir.path().join("target"), dir.path().join("outside"));
+    let folder = dir.path().join("target");
+    let outside = dir.path().join("outside");
     let header = Header {
         chain: chain_name(&LogPosition::default()),
         ..Header::default()

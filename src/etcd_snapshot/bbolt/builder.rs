@@ -133,7 +133,8 @@ impl<W: Write> PageWriter<W> {
             root.push(&mut self, bucket)?;
         }
         let root = root.finish(&mut self)?;
-        let (page_bytes, pages) = (self.page_bytes, self.next_page);
+        let page_bytes = self.page_bytes;
+        let pages = self.next_page;
         Ok((
             Layout {
                 page_bytes,
@@ -146,7 +147,8 @@ impl<W: Write> PageWriter<W> {
 
     /// Writes a node, and returns the element for its parent.
     fn write(&mut self, node: &PendingPage, kind: u16) -> io::Result<Element> {
-        let (child, overflow) = (self.next_page, (node.len() - 1) / self.page_bytes);
+        let child = self.next_page;
+        let overflow = (node.len() - 1) / self.page_bytes;
         node.write(&mut self.out, child, kind, overflow as u32)?;
         self.pad(node.len())?;
         let key = node

@@ -39,7 +39,7 @@ pub const FREELIST_PAGE: u64 = 2;
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 
-/// The header of a page.
+/// The first [`HEADER_BYTES`] of a page. Overflow pages have no header.
 #[derive(Default)]
 pub struct Header {
     pub page: u64,

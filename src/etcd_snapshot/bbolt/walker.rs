@@ -188,7 +188,8 @@ impl<'a> Walker<'a> {
             capacity.min(PATH_BYTES_MAX.saturating_sub(self.path.iter().map(|(_, len)| len).sum()));
         let read_up_to = |bytes: &mut Vec<u8>, len: u64| -> Result<(), Error> {
             ensure(len <= capacity, page, "its elements are too long")?;
-            let (start, Database { source, layout, .. }) = (bytes.len(), self.database);
+            let start = bytes.len();
+            let Database { source, layout, .. } = self.database;
             bytes.resize(start.max(len as usize), 0);
             Ok(source.fill(
                 bytes.get_mut(start..).unwrap_or_default(),
@@ -197,12 +198,14 @@ impl<'a> Walker<'a> {
             )?)
         };
         let table_end = HEADER_BYTES.saturating_add(ELEMENT_BYTES.saturating_mul(count.into()));
-        let (mut len, mut elements) = (table_end as u64, Vec::new());
+        let mut len = table_end as u64;
+        let mut elements = Vec::new();
         read_up_to(&mut bytes, len)?;
         for start in (HEADER_BYTES..table_end).step_by(ELEMENT_BYTES) {
             let mut element = bytes.get(start..).unwrap_or_default();
             let flags = if kind == LEAF { element.get_u32_le() } else { 0 };
-            let (offset, key_len) = (element.get_u32_le(), element.get_u32_le());
+            let offset = element.get_u32_le();
+            let key_len = element.get_u32_le();
             let value_len = if kind == LEAF { element.get_u32_le() } else { 0 };
             let child = (kind == BRANCH).then(|| element.get_u64_le());
             // bbolt leaves no gaps, so this also detects a wrong length or count.

@@ -30,7 +30,7 @@ pub struct CertsOptions {
 #[derive(Debug, Clone)]
 struct MemberHosts {
     name: String,
-    /// Separated by commas.
+    /// Host names and IP addresses without ports, separated by commas.
     hosts: String,
 }
 
@@ -49,7 +49,8 @@ fn parse_member(text: &str) -> Result<MemberHosts, String> {
         .split_once('=')
         .filter(|(_, hosts)| hosts.split(',').all(is_host));
     let (name, hosts) = parts.ok_or("expected NAME=HOST,... without ports, and a space between members")?;
-    let (name, hosts) = (parse_name(name)?, hosts.to_owned());
+    let name = parse_name(name)?;
+    let hosts = hosts.to_owned();
     Ok(MemberHosts { name, hosts })
 }
 

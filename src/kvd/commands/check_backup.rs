@@ -66,9 +66,9 @@ fn check(options: &CheckBackupOptions) -> Result<(), RestoreError> {
 #[derive(serde::Serialize)]
 struct Period {
     from_revision: u64,
-    /// Of the last snapshot.
+    /// Revision of the last snapshot in the span.
     snapshot_revision: u64,
-    /// Of the last state hash.
+    /// Revision of the last state hash that was compared.
     hashed_revision: u64,
     to_revision: u64,
 }

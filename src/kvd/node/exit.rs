@@ -43,7 +43,7 @@ pub enum NodeError {
     /// The data directory cannot be used, or the other members reject it.
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),
-    /// Log, index or values.
+    /// An operation on the log, the index or the value segments failed.
     #[error("{0}{next}", next = next_step(.0))]
     Store(#[from] StoreError),
     /// `--restore-from` failed.
@@ -58,9 +58,9 @@ pub enum NodeError {
     /// Listening on a port failed.
     #[error("cannot listen on {addr} (--{option}): {source}. Next: {next}")]
     Port {
-        /// The address.
+        /// The configured address: `host:port`, or `unix:path`.
         addr: String,
-        /// The option with the address.
+        /// Name of the option that sets the address, without the leading dashes.
         option: &'static str,
         /// Error of the operating system.
         source: io::Error,
@@ -99,11 +99,11 @@ pub enum NodeError {
          space there, or move the directory to a larger file system and change --data-dir"
     )]
     NoSpace {
-        /// The directory.
+        /// The value of `--data-dir`.
         dir: String,
-        /// Free bytes.
+        /// Free space on its file system, in bytes.
         free: u64,
-        /// Needed bytes.
+        /// Free space that the start needs, in bytes; at most 64 MiB.
         needed: u64,
     },
     /// The disk became full while the node was running.
@@ -134,13 +134,13 @@ pub enum NodeError {
     System {
         /// The operation that failed.
         what: String,
-        /// Its error.
+        /// Error of the operating system, or of the thread that ran the operation.
         source: io::Error,
     },
     /// Raft stopped because of an error.
     #[error("Raft stopped: {reason}. Next: correct the cause (see the log above), then start the node again")]
     RaftStopped {
-        /// The reason.
+        /// Text of the error that stopped Raft or one of its tasks.
         reason: String,
         /// Whether writing the log failed.
         log_failed: bool,

@@ -70,7 +70,8 @@ pub(super) async fn open_data_dir(
     parts: &NodeParts,
     caller: &PeerCaller,
 ) -> Result<OpenedDir, NodeError> {
-    let (dir, fs) = (config.data_dir.clone(), parts.fs.clone());
+    let dir = config.data_dir.clone();
+    let fs = parts.fs.clone();
     // Next to these files, an empty store would look as if all keys were lost.
     if has_etcd_data(fs.as_ref(), &dir) {
         return Err(NodeError::EtcdData(dir.display().to_string()));
@@ -192,7 +193,8 @@ pub(super) async fn open_store(
         executor: parts.platform.executor.clone(),
         ..StoreOptions::default()
     };
-    let (data, engine) = (data.clone(), parts.engine.clone());
+    let data = data.clone();
+    let engine = parts.engine.clone();
     let executor = &parts.platform.executor;
     let opened = run_blocking(executor, "opening the store", move || {
         // The file of the marks must exist before the disk is full.
@@ -202,10 +204,8 @@ pub(super) async fn open_store(
     if let Some(cut) = &recovered.truncated {
         tracing::warn!(?cut, "removed an unfinished write at the end of the log");
     }
-    let (segments, last) = (
-        recovered.segments.len(),
-        recovered.last.map_or(0, |last| last.index),
-    );
+    let segments = recovered.segments.len();
+    let last = recovered.last.map_or(0, |last| last.index);
     tracing::info!(case = ?recovered.case, segments, last, "log opened");
     Ok((store, writer))
 }
@@ -220,10 +220,13 @@ pub(super) async fn restore_backup(
     phase: &StartPhase,
 ) -> Result<(), NodeError> {
     if let Some(target) = bootstrap::backup_to_restore(config, identity)
-        && let Some((voters, _)) = bootstrap::initial_members(caller, config, identity).await?
+        && let Some(initial) = bootstrap::initial_members(caller, config, identity).await?
     {
         let (store, writer) = open_store(config, parts, data).await?;
-        let (target, options, id) = (target.to_owned(), config.restore.clone(), identity.node_id);
+        let target = target.to_owned();
+        let options = config.restore.clone();
+        let id = identity.node_id;
+        let voters = initial.members;
         systemd::set_status("restoring the backup");
         phase.set(Phase::Restoring);
         let work = move || restore(&target, &options, OfflineStore::new(store, writer), (id, voters));
@@ -251,9 +254,9 @@ pub(super) async fn create_cluster(
         return Ok(());
     }
     systemd::report_waiting();
-    if let Some((members, level)) = bootstrap::initial_members(caller, config, identity).await? {
-        tracing::info!(members = members.len(), "creating the cluster");
-        raft.initialize(members, level).await?;
+    if let Some(initial) = bootstrap::initial_members(caller, config, identity).await? {
+        tracing::info!(members = initial.members.len(), "creating the cluster");
+        raft.initialize(initial.members, initial.feature_level).await?;
     }
     Ok(())
 }

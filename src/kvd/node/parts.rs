@@ -19,7 +19,7 @@ pub struct NodeParts {
     pub inline_value_max: u32,
     /// Version of the program, returned in the status of the node.
     pub version: String,
-    /// Threads and network.
+    /// Runs blocking work and opens connections; a simulation replaces both.
     pub platform: Platform,
     /// Lock the data directory; `false` only if no other process can access its files.
     pub lock: bool,

@@ -97,17 +97,16 @@ impl Ports {
         }
         let router = Router::new(&config.name, phase.clone());
         let addressee = Arc::new(OnceLock::new());
-        let (mut client_limits, peer_limits) =
-            port_limits(FileBudget::of_process(), config.client_memory_bytes);
+        let mut limits = port_limits(FileBudget::of_process(), config.client_memory_bytes);
         if let Some(streams) = config.etcd.streams_max {
-            client_limits.streams_max = streams.min(client_limits.streams_max);
+            limits.client.streams_max = streams.min(limits.client.streams_max);
         }
 
         let client_accountant = new_accountant(config, config.client_memory_bytes);
         let client_router =
             AddresseeCheck::new(router.clone(), &config.name, phase.clone(), addressee.clone());
         let client_server = PortServer {
-            limits: client_limits,
+            limits: limits.client,
             tls: network.client_tls.clone(),
             ignores_certificate_names: config.ignores_certificate_names,
             simulated_certificate_name: net.simulated_certificate_name(),
@@ -120,7 +119,7 @@ impl Ports {
         let peer_router = PeerRouter::new(peer_port.clone(), router.clone(), client_accountant.clone());
         let peer_router = AddresseeCheck::new(peer_router, &config.name, phase.clone(), addressee.clone());
         let peer_server = PortServer {
-            limits: peer_limits,
+            limits: limits.peer,
             tls: network.peer_tls.clone(),
             ignores_certificate_names: false,
             simulated_certificate_name: "",
@@ -200,7 +199,8 @@ async fn listen(net: &Transport, addrs: &[PortAddr], tls: &PortTls) -> Result<Li
 
 /// Binds an address, and warns if other machines can reach it without authentication.
 async fn bind(net: &Transport, at: &PortAddr, tls: &PortTls) -> Result<Listener, NodeError> {
-    let (addr, option) = (&at.addr, at.option);
+    let addr = &at.addr;
+    let option = at.option;
     let refused = |source: io::Error| {
         let next = match source.kind() {
             io::ErrorKind::AddrInUse => "stop the process that uses the port, or choose another port",

@@ -207,7 +207,7 @@ impl Starting {
         create_cluster(&self.caller, config, identity, &raft).await?;
         // The readers of a simulation cannot wait for the network.
         if !store.executor().is_simulated() {
-            raft.pass_on_corrupt_reads();
+            raft.enable_remote_records();
         }
         Ok(Arc::new(NodeState::new(config, identity, raft, store, hub)))
     }

@@ -52,7 +52,8 @@ pub(super) async fn report_state(state: Arc<NodeState>) {
         return;
     }
     let began = Instant::now();
-    let (mut had_leader, mut reported) = (began, None);
+    let mut had_leader = began;
+    let mut reported = None;
     loop {
         let info = state.responder.leader_info();
         let status = match &info.leader {

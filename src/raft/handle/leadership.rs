@@ -178,7 +178,7 @@ impl RaftHandle {
             loop {
                 let status = self.metrics();
                 match status.leader {
-                    Some((leader, _)) if status.term > term => return leader,
+                    Some(leader) if status.term > term => return leader.id,
                     _ => sleep(POLL_INTERVAL).await,
                 }
             }

@@ -59,12 +59,12 @@ impl RaftHandle {
             member.map_or(Some(status.applied), |member| member.matched)
         };
         let pins = self.store.snapshot_pins();
-        for (receiver, index) in pins.log_indices(matched) {
+        for pinned in pins.log_indices(matched) {
             // A receiver without progress has the limit of a lagging member.
-            let stalled = receiver.filter(|id| pins.is_stalled(*id, Instant::now()));
+            let stalled = pinned.receiver.filter(|id| pins.is_stalled(*id, Instant::now()));
             holders.push((
-                stalled.map_or(LogHolder::Snapshot(receiver), LogHolder::Member),
-                index,
+                stalled.map_or(LogHolder::Snapshot(pinned.receiver), LogHolder::Member),
+                pinned.log_index,
             ));
         }
         for index in self.store.backup_log_indices() {

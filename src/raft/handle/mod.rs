@@ -122,7 +122,7 @@ impl RaftHandle {
         self.network.identity()
     }
 
-    /// Returns the waits between members.
+    /// Returns the heartbeat interval and the election timeout, from which all waits between members follow.
     pub fn timing(&self) -> Timing {
         self.network.timing
     }

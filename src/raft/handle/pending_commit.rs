@@ -16,7 +16,7 @@ use crate::types::TypeConfig;
 /// The oldest log entry that is not committed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PendingCommit {
-    /// Log index of the entry.
+    /// Log index of the entry: the commit index plus one.
     pub log_index: u64,
     /// Time since the entry was appended.
     pub age: Duration,
@@ -145,7 +145,8 @@ mod tests {
 
     #[test]
     fn the_age_counts_from_the_append_of_the_oldest_uncommitted_entry() {
-        let (oldest, stages) = (OldestUncommitted::default(), WriteStages::default());
+        let oldest = OldestUncommitted::default();
+        let stages = WriteStages::default();
         assert_eq!(oldest.update(7, 7, &stages), None, "all entries are committed");
         let [first, second] = [20, 10].map(|seconds| Instant::now() - Duration::from_secs(seconds));
         stages.durable(9, first);

@@ -19,7 +19,7 @@ use nezha_store::index::IndexEntry;
 
 impl RaftHandle {
     /// From now on, the store reads the corrupt records that clients need from the other members.
-    pub fn pass_on_corrupt_reads(&self) {
+    pub fn enable_remote_records(&self) {
         let raft = self.clone();
         let runtime = tokio::runtime::Handle::current();
         self.store.set_remote_records(Box::new(move |wanted| {

@@ -13,9 +13,9 @@ use super::RaftHandle;
 use crate::network::links::LinkStatus;
 use crate::network::read_index::wait_applied;
 use crate::types::errors::{AdminError, ReadError};
-use crate::types::{LogId, MemberAddrs, NodeId, TypeConfig, is_quorum};
+use crate::types::{KnownLeader, LogId, MemberAddrs, NodeId, TypeConfig, is_quorum};
 
-/// A member of the cluster.
+/// A voter or learner in the membership, with its progress if this member leads.
 #[derive(Debug, Clone)]
 pub struct MemberInfo {
     /// The member's id in the Raft membership.
@@ -44,7 +44,7 @@ pub struct RaftStatus {
     /// Role of this member in Raft. A leader without a majority keeps it: see [`RaftStatus::is_leader`].
     pub role: ServerState,
     /// The leader, if a majority has recently confirmed it: see `leadership/contact.rs`.
-    pub leader: Option<(NodeId, MemberAddrs)>,
+    pub leader: Option<KnownLeader>,
     /// Last log index on this member. 0 if there is none, as in the fields below.
     pub last_log_index: u64,
     /// Committed log index, as far as this member knows.
@@ -57,9 +57,9 @@ pub struct RaftStatus {
     pub purged: u64,
     /// Log index of the last snapshot.
     pub snapshot: u64,
-    /// Members, by id.
+    /// Voters and learners of the last membership in the log, ordered by id. It may be uncommitted.
     pub members: Vec<MemberInfo>,
-    /// Log id of this membership.
+    /// Log id of the entry that has set this membership; `None` before the cluster is initialized.
     pub membership_at: Option<LogId>,
     /// Whether this membership is a joint configuration, the first step of a promotion or removal.
     pub is_joint: bool,
@@ -77,6 +77,15 @@ impl RaftStatus {
     pub fn is_read_replica(&self, id: NodeId) -> bool {
         self.members.iter().any(|m| m.id == id && m.node.read_replica)
     }
+}
+
+/// The free disk space of a follower, as the leader has requested it.
+#[derive(Debug, Clone)]
+pub struct FollowerSpace {
+    /// Name of the follower in the membership, for messages.
+    pub name: String,
+    /// Bytes of puts that the follower can store after it has caught up.
+    pub put_bytes: u64,
 }
 
 /// Notifies about changes of the metrics.
@@ -136,7 +145,7 @@ impl RaftHandle {
         self.contact.is_changing()
     }
 
-    /// Returns the current state.
+    /// Returns the state of Raft from its last published metrics, without waiting for Raft.
     pub fn metrics(&self) -> RaftStatus {
         self.to_metrics(self.raft.metrics().borrow_watched().clone())
     }
@@ -171,13 +180,12 @@ impl RaftHandle {
         }
     }
 
-    /// Requests the free disk space of the other voters. Returns the name of the fullest one that a majority
-    /// needs, and the bytes of puts that it can store after it has caught up. `None` if this member needs no
-    /// follower.
+    /// Requests the free disk space of the other voters. Returns the fullest one that a majority needs;
+    /// `None` if this member needs no follower.
     ///
     /// `is_urgent`: does not wait for more responses than a majority needs. Errors: too few voters have
     /// responded.
-    pub async fn fullest_needed_follower(&self, is_urgent: bool) -> Result<Option<(String, u64)>, ReadError> {
+    pub async fn fullest_needed_follower(&self, is_urgent: bool) -> Result<Option<FollowerSpace>, ReadError> {
         let RaftStatus {
             committed, members, ..
         } = self.metrics();
@@ -193,19 +201,19 @@ impl RaftHandle {
                     .bytes_since(matched)
                     .saturating_sub(log.bytes_since(committed));
                 let response = self.network.describe(member.id, &member.node).await;
-                Some((
-                    member.node.name.clone(),
-                    response.put_bytes?.saturating_sub(backlog),
-                ))
+                Some(FollowerSpace {
+                    name: member.node.name.clone(),
+                    put_bytes: response.put_bytes?.saturating_sub(backlog),
+                })
             });
         let responses = FuturesUnordered::from_iter(requests).filter_map(std::future::ready);
         let wanted = if is_urgent { needed } else { usize::MAX };
-        let mut followers: Vec<(String, u64)> = responses.take(wanted).collect().await;
+        let mut followers: Vec<FollowerSpace> = responses.take(wanted).collect().await;
         if followers.len() < needed {
             let reason = "too few voters have reported their free space".into();
             return Err(ReadError::Unavailable { reason });
         }
-        followers.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
+        followers.sort_by_key(|follower| std::cmp::Reverse(follower.put_bytes));
         followers.truncate(needed);
         Ok(followers.pop())
     }
@@ -229,8 +237,11 @@ impl RaftHandle {
             } else {
                 m.state
             },
-            leader: leader
-                .and_then(|leader| Some((leader.node_id, membership.get_node(&leader.node_id)?.clone()))),
+            leader: leader.and_then(|leader| {
+                let id = leader.node_id;
+                let node = membership.get_node(&id)?.clone();
+                Some(KnownLeader { id, node })
+            }),
             last_log_index: m.last_log_index.unwrap_or(0),
             committed: index(&m.local_committed),
             applied: index(&m.last_applied),

@@ -90,7 +90,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_delay_doubles_until_a_transfer_suffices() {
-        let (last, timing) = (LastTransfer::default(), Timing::default());
+        let last = LastTransfer::default();
+        let timing = Timing::default();
         let backoff = || last.backoff(UnfitReason::SlowDisk);
         for seconds in [5, 10, 20, 40, 80, 160, 160] {
             let delay = backoff().next_delay(timing);

@@ -29,10 +29,17 @@ pub(crate) struct LeaderContact {
 
 #[derive(Default)]
 struct ContactState {
-    /// The newest leader that has sent an append, and the time of its last append with a majority.
-    last_append: Option<(Vote, Instant)>,
+    last_append: Option<LastAppend>,
     /// Until when this member expects a new leader to start serving.
     changing_until: Option<Instant>,
+}
+
+/// The contact with the newest leader that has sent an append.
+#[derive(Clone, Copy)]
+struct LastAppend {
+    vote: Vote,
+    /// Time of its first append, or of the last one in which it has stated that it has a majority.
+    at: Instant,
 }
 
 impl LeaderContact {
@@ -57,7 +64,7 @@ impl LeaderContact {
         planted!("read-index-reused" => return metrics.current_leader.map(|_| voted));
         match self.state.lock().last_append {
             // Raft adopts a later leader only after a sync, which may hang.
-            Some((vote, at)) if vote.leader_id >= voted => {
+            Some(LastAppend { vote, at }) if vote.leader_id >= voted => {
                 (at.elapsed() <= self.timing.leader_timeout()).then_some(vote.leader_id)
             }
             _ => (metrics.current_leader == Some(metrics.id) && self.has_quorum(metrics)).then_some(voted),
@@ -71,7 +78,7 @@ impl LeaderContact {
 
     /// Whether a leader with a majority has sent a message to this member after `time`.
     pub(crate) fn has_heard_leader_since(&self, time: Instant) -> bool {
-        self.state.lock().last_append.is_some_and(|(_, at)| at > time)
+        self.state.lock().last_append.is_some_and(|last| last.at > time)
     }
 
     /// Whether this member still has `vote`, as a candidate or as the leader.
@@ -127,12 +134,12 @@ impl LeaderContact {
         let now = Instant::now();
         let mut state = self.state.lock();
         match &mut state.last_append {
-            Some((last, at)) if vote == *last && !lacks_quorum => *at = now,
-            Some((last, _)) if vote <= *last => {}
+            Some(last) if vote == last.vote && !lacks_quorum => last.at = now,
+            Some(last) if vote <= last.vote => {}
             // A majority has just elected this leader. It serves calls when the responses to its first
             // appends arrive.
             _ => {
-                state.last_append = Some((vote, now));
+                state.last_append = Some(LastAppend { vote, at: now });
                 state.changing_until = Some(now + self.timing.leader_timeout());
             }
         }

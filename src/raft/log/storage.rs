@@ -39,7 +39,7 @@ pub struct LogStore {
 
 impl LogStore {
     /// `durable`: highest durable submission sequence. `inline_max`: maximum size in bytes of a value that
-    /// apply stores inline in the index. `syncs`: that of the log writer.
+    /// apply stores inline in the index. `syncs`: the monitor of the log writer.
     pub fn new(
         log: Log,
         durable: watch::Receiver<Seq>,
@@ -70,7 +70,7 @@ impl LogStore {
         self.reader.clone()
     }
 
-    /// Stages of the last writes. The state machine must record theirs.
+    /// Stages of the last writes. The state machine must record when it starts to apply them.
     pub(crate) fn stages(&self) -> Arc<WriteStages> {
         self.stages.clone()
     }

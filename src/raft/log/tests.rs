@@ -23,7 +23,8 @@ fn a_purge_up_to_a_snapshot_survives_power_cuts() {
             let mut rng = StdRng::seed_from_u64(seed);
             let mut node = Storage::open(CrashFs::new(), Arc::default());
             let mut model = BTreeMap::new();
-            let (mut next, mut purges) = (0, 0);
+            let mut next = 0;
+            let mut purges = 0;
             for round in 0..6 {
                 for _ in 0..rng.random_range(5..40) {
                     let key = format!("key{}", rng.random_range(0..20)).into_bytes();

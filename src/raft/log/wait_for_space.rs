@@ -28,7 +28,6 @@ use tokio::time::Instant;
 use nezha_store::index::IndexError;
 use nezha_store::{FatalCause, Store, StoreError};
 
-/// Pause between two attempts.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Maximum time for which writes may fail for lack of space although the file system has free space. RocksDB
 /// returns this error for some seconds after space was freed.
@@ -114,12 +113,12 @@ pub async fn retry_until_space<T: Send + 'static>(
     operation: &'static str,
     attempt: impl Fn() -> Result<T, StoreError> + Clone + Send + 'static,
 ) -> io::Result<T> {
-    let mut wait = SpaceRetry::new(store, operation);
+    let mut retry = SpaceRetry::new(store, operation);
     loop {
         let result = store.executor().spawn_blocking(attempt.clone()).await;
         match result.map_err(io::Error::other)? {
             Ok(done) => return Ok(done),
-            Err(error) => wait.pause(error).await?,
+            Err(error) => retry.pause(error).await?,
         }
     }
 }

@@ -136,7 +136,8 @@ mod tests {
 
     #[test]
     fn an_entry_has_the_times_of_its_batches() {
-        let (stages, groups) = (WriteStages::default(), GroupTimes::default());
+        let stages = WriteStages::default();
+        let groups = GroupTimes::default();
         let before = Instant::now();
         stages.durable(3, before);
         let queued = Instant::now();

@@ -27,7 +27,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::identity::PeerIdentity;
 use crate::types::NodeId;
 
-/// The responses of a stream.
+/// The messages that [`serve`] returns, in the order in which the calls complete.
 pub type Responses = BoxStream<'static, Result<CallMessage, Status>>;
 
 /// Becomes true when the port closes. The port adds it to the extensions of each request of a member.
@@ -37,7 +37,7 @@ pub struct PortStop(pub watch::Receiver<bool>);
 /// Why a call has no response.
 #[derive(Debug)]
 pub struct CallError {
-    /// The error of the stream.
+    /// The error that has ended the stream, or INTERNAL if the response is malformed.
     pub status: Status,
     /// Whether the other member may have started the call.
     pub may_have_run: bool,
@@ -328,7 +328,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_call_delays_no_other_and_ends_when_its_caller_cancels_it() {
-        let (running, started) = (Arc::new(()), Instant::now());
+        let running = Arc::new(());
+        let started = Instant::now();
         let (stream, _stop) = sleeper(running.clone());
         let (slow, fast) = tokio::join!(timeout(SECOND, stream.call(100)), stream.call(0));
         assert!(slow.is_err() && started.elapsed() < 2 * SECOND);

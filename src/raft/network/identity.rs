@@ -25,7 +25,7 @@ const REFUSED: &str = "nezha-refused";
 
 /// Identity of this member, and the addresses of the others.
 pub struct PeerIdentity {
-    /// Cluster id, from IDENTITY.
+    /// Cluster id from the file IDENTITY of the data directory. Messages of other clusters are rejected.
     pub cluster_id: u64,
     /// The id of this member in the Raft membership.
     pub node_id: NodeId,
@@ -46,6 +46,17 @@ pub struct PeerIdentity {
     pub(crate) is_stopping: AtomicBool,
 }
 
+/// The addresses that a member advertises. They may differ from those in the membership.
+#[derive(Debug, Clone)]
+pub struct AdvertisedAddrs {
+    /// The member's id in the Raft membership.
+    pub id: NodeId,
+    /// Address for the other members, `host:port`.
+    pub peer_addr: String,
+    /// Address for clients, `host:port`.
+    pub client_addr: String,
+}
+
 /// State of the other members that is not persisted.
 #[derive(Default)]
 struct KnownPeers {
@@ -54,7 +65,7 @@ struct KnownPeers {
     /// Current peer addresses.
     addrs: BTreeMap<NodeId, String>,
     /// Peer and client addresses that members advertise, until the membership contains them.
-    advertised_addrs: BTreeMap<NodeId, (String, String)>,
+    advertised_addrs: BTreeMap<NodeId, AdvertisedAddrs>,
     /// Members that lost log entries after acknowledging them to this member.
     lost_log: BTreeSet<NodeId>,
     /// Lifetime of the tokens that each member issues, in milliseconds. Includes this member.
@@ -151,18 +162,18 @@ impl PeerIdentity {
 
     /// Records the addresses that member `id` advertises. The leader adds them to the membership.
     pub fn set_advertised_addrs(&self, id: NodeId, peer_addr: &str, client_addr: &str) {
-        let addrs = (peer_addr.to_owned(), client_addr.to_owned());
+        let addrs = AdvertisedAddrs {
+            id,
+            peer_addr: peer_addr.to_owned(),
+            client_addr: client_addr.to_owned(),
+        };
         self.known_peers.lock().advertised_addrs.insert(id, addrs);
     }
 
-    /// Returns the advertised peer and client addresses.
-    pub fn advertised_addrs(&self) -> Vec<(NodeId, String, String)> {
+    /// Returns the advertised addresses of all members that have any, ordered by id.
+    pub fn advertised_addrs(&self) -> Vec<AdvertisedAddrs> {
         let known_peers = self.known_peers.lock();
-        known_peers
-            .advertised_addrs
-            .iter()
-            .map(|(id, (peer, client))| (*id, peer.clone(), client.clone()))
-            .collect()
+        known_peers.advertised_addrs.values().cloned().collect()
     }
 
     /// Removes the advertised addresses of member `id`.
@@ -298,7 +309,8 @@ mod tests {
 
     fn member(cluster_id: u64, node_id: NodeId) -> PeerIdentity {
         let data = DataDir::unlocked(Arc::new(CrashFs::new()), "/data".as_ref()).unwrap();
-        let (name, incarnation) = (String::new(), 5);
+        let name = String::new();
+        let incarnation = 5;
         let identity = Identity {
             cluster_id,
             node_id,

@@ -14,7 +14,7 @@ use crate::log::sync_monitor::{DiskLatency, SyncMonitor};
 use crate::state_machine::health::stall::ApplyStall;
 use crate::state_machine::health::{Health, HealthMonitor};
 
-/// The sources of the state.
+/// The sources from which this member reports its health, its disk and its links.
 pub(crate) struct LocalState {
     pub(crate) identity: Arc<PeerIdentity>,
     pub(crate) store: Arc<Store>,

@@ -15,8 +15,14 @@ use super::identity::PeerIdentity;
 use crate::types::codec::{vote_from_peer, vote_to_peer};
 use crate::types::{NodeId, Vote};
 
-/// The stream to each member, with its peer address.
-type Streams<Q, A> = Mutex<BTreeMap<NodeId, (String, Arc<CallStream<Q, A>>)>>;
+type Streams<Q, A> = Mutex<BTreeMap<NodeId, MemberStream<Q, A>>>;
+
+/// The stream to one member.
+struct MemberStream<Q, A> {
+    /// The peer address at which the stream was opened. A member that moves needs a new stream.
+    addr: String,
+    stream: Arc<CallStream<Q, A>>,
+}
 
 /// Makes the calls on the connections for heartbeats. They have no timeout.
 pub(super) struct ReadCalls {
@@ -73,11 +79,11 @@ impl ReadCalls {
     ) -> Result<Arc<CallStream<Q, A>>, Status> {
         let addr = self.identity.addr_of(target).unwrap_or_default();
         let mut streams = streams.lock();
-        if let Some((at, stream)) = streams.get(&target)
-            && *at == addr
-            && !stream.has_ended()
+        if let Some(open) = streams.get(&target)
+            && open.addr == addr
+            && !open.stream.has_ended()
         {
-            return Ok(stream.clone());
+            return Ok(open.stream.clone());
         }
         let channel = self.connections.channel(target, &addr, ConnectionClass::Control);
         let channel = channel.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -87,8 +93,12 @@ impl ReadCalls {
             channel,
             path,
         ));
-        streams.retain(|_, (_, stream)| !stream.has_ended());
-        streams.insert(target, (addr, stream.clone()));
+        streams.retain(|_, open| !open.stream.has_ended());
+        let open = MemberStream {
+            addr,
+            stream: stream.clone(),
+        };
+        streams.insert(target, open);
         Ok(stream)
     }
 }

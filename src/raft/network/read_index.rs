@@ -62,7 +62,7 @@ type Waiter = oneshot::Sender<RoundResult>;
 /// The rounds of this member in both roles. Cheap to clone.
 #[derive(Clone)]
 pub struct ReadIndex {
-    member: Arc<RoundRunner>,
+    runner: Arc<RoundRunner>,
     as_leader: Rounds,
     as_follower: Rounds,
 }
@@ -70,7 +70,7 @@ pub struct ReadIndex {
 impl ReadIndex {
     /// Starts the tasks that run the rounds. They end when the last clone is dropped.
     pub fn spawn(raft: Raft, store: Arc<Store>, network: NetworkFactory, contact: LeaderContact) -> Self {
-        let member = Arc::new(RoundRunner {
+        let runner = Arc::new(RoundRunner {
             raft,
             store,
             network,
@@ -78,16 +78,16 @@ impl ReadIndex {
             overdue: AtomicU64::new(0),
         });
         Self {
-            as_leader: Rounds::of_leader(member.clone()),
-            as_follower: Rounds::of_follower(member.clone()),
-            member,
+            as_leader: Rounds::of_leader(runner.clone()),
+            as_follower: Rounds::of_follower(runner.clone()),
+            runner,
         }
     }
 
     /// Waits until this member has applied every entry that was committed before the call.
     pub async fn barrier(&self) -> RoundResult {
-        match self.member.contact.current_leader() {
-            Some(leader) if leader == *self.member.raft.node_id() => self.as_leader.join().await,
+        match self.runner.contact.current_leader() {
+            Some(leader) if leader == *self.runner.raft.node_id() => self.as_leader.join().await,
             Some(_) => self.as_follower.join().await,
             None => Err(ReadError::NotLeader),
         }
@@ -101,11 +101,11 @@ impl ReadIndex {
     /// Returns a read index for the member `caller`, which has stated `vote`. This member may not have
     /// applied it yet.
     pub async fn for_member(&self, caller: NodeId, vote: Vote) -> RoundResult {
-        let read_index = match LeaderState::read(&self.member.raft).await {
+        let read_index = match LeaderState::read(&self.runner.raft).await {
             Some(leader) if leader.is_confirmed_by(caller, vote) => leader.committed,
             _ => self.confirm_leader().await?,
         };
-        self.member.network.commit_delay.expedite(caller, read_index);
+        self.runner.network.commit_delay.expedite(caller, read_index);
         Ok(read_index)
     }
 }
@@ -117,14 +117,14 @@ struct Rounds {
 }
 
 impl Rounds {
-    fn of_leader(member: Arc<RoundRunner>) -> Self {
-        let start = move || member.clone().leader_round();
+    fn of_leader(runner: Arc<RoundRunner>) -> Self {
+        let start = move || runner.clone().leader_round();
         planted!("read-index-reused" => return planted_bugs::reuse_last_round(Self::spawn(start)));
         Self::spawn(start)
     }
 
-    fn of_follower(member: Arc<RoundRunner>) -> Self {
-        let start = move || member.clone().follower_round();
+    fn of_follower(runner: Arc<RoundRunner>) -> Self {
+        let start = move || runner.clone().follower_round();
         planted!("follower-reuses-read-index" => return planted_bugs::reuse_last_round(Self::spawn(start)));
         Self::spawn(start)
     }

@@ -30,6 +30,13 @@ pub(super) struct LeaderState {
     membership: Arc<StoredMembership>,
 }
 
+/// The nearest voters that are a quorum together with the leader.
+struct NearestQuorum {
+    voters: Vec<NodeId>,
+    /// Round-trip time of the most distant one.
+    round_trip: Duration,
+}
+
 impl LeaderState {
     /// Returns the current state; `None` if this member is not the leader, or has no such entry yet.
     pub(super) async fn read(raft: &Raft) -> Option<Self> {
@@ -59,8 +66,8 @@ impl LeaderState {
 
     /// Requests the votes of the nearest quorum. Returns whether all have confirmed this leader in time.
     pub(super) async fn confirm(&self, calls: &ReadCalls) -> bool {
-        let Some((voters, round_trip)) = self.nearest_quorum(|id| calls.round_trips.lock().get(&id).copied())
-        else {
+        let quorum = self.nearest_quorum(|id| calls.round_trips.lock().get(&id).copied());
+        let Some(NearestQuorum { voters, round_trip }) = quorum else {
             return false;
         };
         let confirmations = voters.into_iter().map(|id| async move {
@@ -75,11 +82,8 @@ impl LeaderState {
         try_join_all(confirmations).await.is_ok()
     }
 
-    /// Returns the nearest voters that are a quorum with the leader, and their longest round-trip time.
-    fn nearest_quorum(
-        &self,
-        round_trip: impl Fn(NodeId) -> Option<Duration>,
-    ) -> Option<(Vec<NodeId>, Duration)> {
+    /// Selects the voters by their round-trip times. Returns `None` if too few of them have one.
+    fn nearest_quorum(&self, round_trip: impl Fn(NodeId) -> Option<Duration>) -> Option<NearestQuorum> {
         let others = self
             .membership
             .voter_ids()
@@ -92,7 +96,10 @@ impl LeaderState {
             longest = round_trip;
             voters.push(id);
         }
-        Some((voters, longest))
+        Some(NearestQuorum {
+            voters,
+            round_trip: longest,
+        })
     }
 
     /// Whether the leader and `others` are a majority.
@@ -122,7 +129,8 @@ mod tests {
 
     #[test]
     fn the_caller_confirms_the_leader_only_with_its_vote_and_as_part_of_a_quorum() {
-        let (three, vote) = (leader(&[&[1, 2, 3]]), Vote::new_committed(7, 1));
+        let three = leader(&[&[1, 2, 3]]);
+        let vote = Vote::new_committed(7, 1);
         assert!(three.is_confirmed_by(2, vote));
         for other in [Vote::new(8, 3), Vote::new_committed(6, 1)] {
             assert!(!three.is_confirmed_by(2, other));
@@ -138,7 +146,7 @@ mod tests {
     fn the_leader_asks_the_nearest_voters_that_respond() {
         // Higher ids are nearer, and member 5 does not respond.
         let round_trip = |id| (id != 5).then(|| Duration::from_millis(10 - id));
-        let asked = |configs: &[&[NodeId]]| Some(leader(configs).nearest_quorum(round_trip)?.0);
+        let asked = |configs: &[&[NodeId]]| Some(leader(configs).nearest_quorum(round_trip)?.voters);
         assert_eq!(asked(&[&[1]]), Some(vec![]));
         assert_eq!(asked(&[&[1, 2, 3]]), Some(vec![3]));
         assert_eq!(asked(&[&[1, 2, 3, 4, 5]]), Some(vec![4, 3]));

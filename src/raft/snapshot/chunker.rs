@@ -38,9 +38,9 @@ pub enum SnapshotData {
 pub struct SnapshotStream {
     /// Feature level of the cluster in the snapshot.
     pub(super) feature_level: u32,
-    /// Estimated length of all chunks.
+    /// Estimated length of all chunks, in bytes.
     pub(super) total_bytes: u64,
-    /// Estimated size of the staged store.
+    /// Estimated size of the staged store, in bytes.
     pub(super) disk_bytes: u64,
     chunks: mpsc::Receiver<io::Result<Bytes>>,
     /// Keeps the log entries after the snapshot, which the receiver needs next.

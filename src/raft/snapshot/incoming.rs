@@ -27,7 +27,7 @@ pub enum SnapshotRefusal {
         .missing_bytes.div_ceil(1 << 20)
     )]
     NoSpace {
-        /// Size of the staged store.
+        /// The leader's estimate of the size of the staged store.
         needed_bytes: u64,
         /// The part of it that is not free.
         missing_bytes: u64,
@@ -55,11 +55,11 @@ pub enum SnapshotStep {
     Refused(SnapshotRefusal),
     /// Chunks arrive.
     Receiving {
-        /// Bytes that have arrived.
+        /// Total length of the chunks that have arrived with a valid checksum.
         bytes: u64,
-        /// The leader's estimate of all bytes; 0 from version 0.3.0.
+        /// The leader's estimate of all bytes; 0 if the leader has version 0.3.0.
         total_bytes: u64,
-        /// Start of the transfer.
+        /// When this member began to stage the snapshot. A reconnect does not change it.
         started: Instant,
     },
     /// All chunks are staged.

@@ -2,8 +2,8 @@
 //!
 //! The sender ([`SnapshotSender`]) streams the export of its store as numbered chunks with checksums. It
 //! keeps the chunks that the receiver has not acknowledged: a [`send_window::SendWindow`] controls the flow
-//! and bounds the memory of both sides. The receiver ([`SnapshotReceiver`]) verifies each chunk, stages it
-//! into a staged store next to the live one, and acknowledges the number of staged chunks. If the connection
+//! and bounds the memory of both sides. The receiver ([`SnapshotReceiver`]) verifies each chunk, writes it
+//! to a staged store next to the live one, and acknowledges the number of staged chunks. If the connection
 //! breaks, the sender reconnects within the same call and continues after the staged chunks. The transfer
 //! itself has no timeout: the connection ends if the other member is lost.
 //!

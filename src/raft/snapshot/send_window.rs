@@ -30,7 +30,7 @@ impl SendWindow {
         self.chunks.len() >= WINDOW_CHUNKS
     }
 
-    /// Adds the next chunk.
+    /// Adds a chunk. Panics if the window is full, or if the chunk does not have the next number.
     pub(super) fn push(&mut self, chunk: SnapshotChunk) {
         assert!(!self.is_full(), "I12: a chunk was read while the window was full");
         assert_eq!(

@@ -224,7 +224,8 @@ fn a_restarted_receiver_gets_a_new_transfer() {
 #[test]
 fn no_chunk_is_sent_until_the_snapshot_fits() {
     run(async {
-        let (mut node, storage) = (sender().await, receiver());
+        let mut node = sender().await;
+        let storage = receiver();
         let fs = storage.fs.clone();
         fs.fill(VALUES * VALUE_BYTES as u64 / 2);
         let member = TestMember::new(storage, TIMEOUTS, 3, &[]);
@@ -274,7 +275,8 @@ fn a_transfer_to_a_hanging_receiver_ends_when_its_pin_is_revoked() {
     run(async {
         let mut node = sender().await;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (addr, store) = (listener.local_addr().unwrap().to_string(), node.store.clone());
+        let addr = listener.local_addr().unwrap().to_string();
+        let store = node.store.clone();
         let pins = store.reader_pins();
         let revoke = async {
             let connection = listener.accept().await.unwrap();
@@ -372,7 +374,8 @@ fn the_sender_never_exceeds_the_window() {
                 tokio::spawn(async move {
                     let respond = |progress| responses.send(Ok(response(progress)));
                     let mut acknowledged = 0;
-                    let (mut full, mut next) = (0, 0);
+                    let mut full = 0;
+                    let mut next = 0;
                     while let Some(part) = parts.next().await {
                         match part.unwrap().part.unwrap() {
                             Part::Header(_) => respond(Progress::Staged(0)).await.unwrap(),

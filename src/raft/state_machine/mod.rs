@@ -122,7 +122,7 @@ impl StateMachine {
         self.is_started.clone()
     }
 
-    /// Returns the memory that apply fills.
+    /// Returns the results of the recent writes, which apply records.
     pub(super) fn recent_writes(&self) -> Arc<RecentWrites> {
         self.recent_writes.clone()
     }
@@ -303,7 +303,7 @@ async fn apply_with_space(
     mut entries: Vec<nezha_vlog::Entry>,
     responds: Arc<[u64]>,
 ) -> io::Result<BatchResult> {
-    let mut wait = SpaceRetry::new(store, "apply");
+    let mut retry = SpaceRetry::new(store, "apply");
     loop {
         let checked = store.clone();
         let applier = applier.clone();
@@ -317,7 +317,7 @@ async fn apply_with_space(
         match applied.await.map_err(io::Error::other)? {
             Ok(applied) => return Ok(applied),
             Err((unapplied, error)) => {
-                wait.pause(error.into()).await?;
+                retry.pause(error.into()).await?;
                 entries = unapplied;
             }
         }

@@ -19,7 +19,7 @@ const GENERATIONS_MAX: usize = 16;
 /// Memory of a result in its map, in bytes.
 const SLOT_BYTES: usize = 80;
 
-/// The outcome of a write.
+/// Whether a write with an id has taken effect, for a caller that has lost the response.
 #[derive(Debug)]
 pub enum WriteOutcome {
     /// The write has taken effect.
@@ -218,7 +218,8 @@ mod tests {
 
     /// Inserts a transaction with this number of puts, whose sequence is its log index.
     fn insert(recent: &RecentWrites, client: u64, log_index: u64, puts: usize) {
-        let (revision, previous) = (log_index, None);
+        let revision = log_index;
+        let previous = None;
         let operations = vec![OperationResult::Put { revision, previous }; puts];
         let result = CommandResult {
             revision,

@@ -91,9 +91,9 @@ impl Storage {
         engine: Arc<MapEngine>,
         durable: Option<watch::Receiver<u64>>,
     ) -> (Storage, Option<Writer>) {
-        let port: Arc<dyn Fs> = Arc::new(fs.clone());
-        port.create_dir_all(Path::new("/node")).unwrap();
-        let data = Arc::new(DataDir::unlocked(port, Path::new("/node")).unwrap());
+        let dyn_fs: Arc<dyn Fs> = Arc::new(fs.clone());
+        dyn_fs.create_dir_all(Path::new("/node")).unwrap();
+        let data = Arc::new(DataDir::unlocked(dyn_fs, Path::new("/node")).unwrap());
         let (store, writer, _) = Store::open(data, engine.clone(), small_segments()).unwrap();
         let store = Arc::new(store);
         let (durable, writer) = match durable {
@@ -292,7 +292,8 @@ fn replay_from_the_flushed_applied_id_gives_the_same_state() {
             let mut node = Storage::open(CrashFs::new(), Arc::default());
             let mut model: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
             let mut states: BTreeMap<u64, BTreeMap<Vec<u8>, Vec<u8>>> = BTreeMap::new();
-            let (mut next, mut committed) = (0, None);
+            let mut next = 0;
+            let mut committed = None;
             for round in 0..5 {
                 for _ in 0..30 {
                     let key = format!("key{}", rng.random_range(0..20)).into_bytes();

@@ -4,7 +4,7 @@ use std::io;
 
 use openraft::errors::{ChangeMembershipError, ClientWriteError, ForwardToLeader, RaftError};
 
-use super::{MemberAddrs, NodeId, TypeConfig};
+use super::{KnownLeader, TypeConfig};
 use nezha_store::Executor;
 
 /// Exit code if this build cannot use the data of its member.
@@ -17,14 +17,14 @@ pub fn stop_unsupported(executor: &Executor, error: &dyn std::error::Error) {
     executor.exit(EXIT_DATA_REFUSED);
 }
 
-/// Error of a write.
+/// Why a write has no result. The variant states whether the write may still take effect.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum WriteError {
     /// Nothing was proposed.
     #[error("this member is not the leader")]
     NotLeader {
         /// Leader, if this member knows it.
-        leader: Option<(NodeId, MemberAddrs)>,
+        leader: Option<KnownLeader>,
     },
     /// Nothing was proposed, because the caller has given up this write or a later one.
     #[error("the id of the write is outdated")]
@@ -49,7 +49,7 @@ pub enum ReadError {
     /// No quorum confirmed that this member is the leader.
     #[error("no quorum confirmed the leadership: {reason}")]
     Unavailable {
-        /// Error text of openraft.
+        /// Text of the underlying error, for messages.
         reason: String,
     },
     /// Raft stopped on this member.
@@ -67,7 +67,7 @@ pub enum AdminError {
     #[error("this member is not the leader")]
     NotLeader {
         /// Leader, if this member knows it.
-        leader: Option<(NodeId, MemberAddrs)>,
+        leader: Option<KnownLeader>,
     },
     /// The state of the cluster does not allow it.
     #[error("{reason}")]
@@ -88,7 +88,7 @@ pub enum AdminError {
 /// Error at the start of Raft.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The settings are invalid.
+    /// openraft rejects the settings, for example because the timeouts are inconsistent.
     #[error("invalid settings: {0}")]
     Settings(#[from] openraft::ConfigError),
     /// The log-writer thread did not start.
@@ -105,8 +105,11 @@ pub enum StartError {
     Twice(&'static str),
 }
 
-pub fn leader_of(forward: &ForwardToLeader<TypeConfig>) -> Option<(NodeId, MemberAddrs)> {
-    forward.leader_id.zip(forward.leader_node.clone())
+pub fn leader_of(forward: &ForwardToLeader<TypeConfig>) -> Option<KnownLeader> {
+    Some(KnownLeader {
+        id: forward.leader_id?,
+        node: forward.leader_node.clone()?,
+    })
 }
 
 pub fn admin_error(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> AdminError {

@@ -56,7 +56,16 @@ impl fmt::Display for MemberAddrs {
     }
 }
 
-/// Type configuration of openraft.
+/// The leader, as far as this member knows.
+#[derive(Debug, Clone)]
+pub struct KnownLeader {
+    /// The leader's id in the Raft membership. It may be the id of this member.
+    pub id: NodeId,
+    /// Name and addresses, as the membership records them.
+    pub node: MemberAddrs,
+}
+
+/// Binds the type parameters of openraft to the types of this crate.
 #[derive(Debug, Clone, Copy, Default, Eq, PartialEq, Ord, PartialOrd)]
 pub struct TypeConfig {}
 

@@ -75,7 +75,7 @@ impl ClusterHandler {
         }
     }
 
-    /// Returns the members.
+    /// Returns the members that the leader has confirmed, or with `local` those that this member knows.
     pub async fn member_list(
         &self,
         request: MemberListRequest,
@@ -83,7 +83,7 @@ impl ClusterHandler {
     ) -> Result<MemberListResponse, CallError> {
         if request.local {
             let RaftStatus { members, leader, .. } = self.raft.metrics();
-            return Ok(self.list(&members, leader.map(|(id, _)| id)));
+            return Ok(self.list(&members, leader.map(|leader| leader.id)));
         }
         let members = self.changes.agreed_members(call.deadline).await?;
         Ok(self.list(&members, Some(self.responder.node_id)))
@@ -139,7 +139,8 @@ impl ClusterHandler {
     ) -> Result<MemberUpdateResponse, CallError> {
         let members = self.changes.agreed_members(call.deadline).await?;
         let mut member = find(&members, request.id, &request.name)?.clone();
-        let (id, old) = (member.id, member.clone());
+        let id = member.id;
+        let old = member.clone();
         let is_moved = !request.peer_endpoint.is_empty();
         if member.is_unstarted() {
             let reason = "it has not started; use `etcdctl member update`, or remove it";
@@ -169,7 +170,7 @@ impl ClusterHandler {
         })
     }
 
-    /// Removes a member.
+    /// Removes a member by id or name, unless it is the only voter.
     pub async fn member_remove(
         &self,
         request: MemberRemoveRequest,

@@ -191,12 +191,12 @@ impl LockCall {
     /// key.
     pub async fn campaign(mut self, request: CampaignRequest) -> Result<CampaignResponse, CallError> {
         let bytes = TASK_BYTES + NAME_COPIES * request.name.len();
-        let (mut watcher, slot) = self.locks.watches.open(&self.call, bytes).await?;
+        let (mut watcher, watcher_permit) = self.locks.watches.open(&self.call, bytes).await?;
         let (mut respond, response) = oneshot::channel();
         let stopping = errors::stopping(&self.locks.responder.name);
         // The task outlives the call, so that it can delete the key.
         spawn_isolated(async move {
-            let _slot = slot;
+            let _watcher_permit = watcher_permit;
             let (leader, written) = match self.enqueue(request).await {
                 Ok(enqueued) => enqueued,
                 Err(error) => {
@@ -212,11 +212,14 @@ impl LockCall {
                 error = self.locks.watches.interrupted(&self.call) => Err(error),
                 owned = self.wait_for_ownership(&leader, &mut watcher) => owned,
             };
-            let (leave, is_owner, leader) = (leave_queue(&leader, written), waited.is_ok(), Some(leader));
-            let is_sent = respond.send(waited.map(|header| CampaignResponse { header, leader }));
-            if !is_owner || is_sent.is_err() {
+            let leave = leave_queue(&leader, written);
+            let is_owner = waited.is_ok();
+            let leader = Some(leader);
+            let sent = respond.send(waited.map(|header| CampaignResponse { header, leader }));
+            if !is_owner || sent.is_err() {
                 // The key of a user that has lost its permission must not block the other waiters.
-                (self.call.caller, self.call.token) = (Caller::MEMBER, None);
+                self.call.caller = Caller::MEMBER;
+                self.call.token = None;
                 // After the timeout, the key stays until its lease ends.
                 let _ = tokio::time::timeout(LEAVE_TIMEOUT, self.retry_txn(leave)).await;
             }
@@ -356,11 +359,11 @@ impl LockCall {
     /// Returns a stream with the current leader, each of its later values, and its successors.
     pub async fn observe(self, request: LeaderRequest) -> Result<Body, CallError> {
         let key_bytes = NAME_COPIES * request.name.len();
-        let (watcher, slot) = self.locks.watches.open(&self.call, key_bytes).await?;
+        let (watcher, watcher_permit) = self.locks.watches.open(&self.call, key_bytes).await?;
         let (mut writer, body) = ResponseWriter::new(self.call.account.clone());
         let owner = owner_request(&request.name);
         spawn_isolated(async move {
-            let _slot = slot;
+            let _watcher_permit = watcher_permit;
             let error = tokio::select! {
                 biased;
                 error = writer.closed() => error,
@@ -380,7 +383,8 @@ impl LockCall {
     ) -> Result<(), CallError> {
         loop {
             let Admitted(read, permit) = self.read([owner.clone()]).await?;
-            let (kv, mut last) = (first_key(&read, 0).cloned(), revision(read.header));
+            let kv = first_key(&read, 0).cloned();
+            let mut last = revision(read.header);
             drop(read);
             let mut leader = kv.as_ref().map(|kv| kv.key.to_vec());
             if let Some(kv) = kv {
@@ -399,7 +403,8 @@ impl LockCall {
                     break;
                 };
                 for event in events {
-                    let (is_put, kv) = (event.r#type() == EventType::Put, event.kv.unwrap_or_default());
+                    let is_put = event.r#type() == EventType::Put;
+                    let kv = event.kv.unwrap_or_default();
                     last = kv.mod_revision;
                     // Without a leader, the first candidate becomes the leader.
                     if *leader.get_or_insert_with(|| kv.key.to_vec()) != kv.key {

@@ -10,9 +10,9 @@ pub const UNIX_PREFIX: &str = "unix:";
 /// One member in `--initial-cluster`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct InitialMember {
-    /// Name of the member.
+    /// Unique in the list; see [`name_problem`] for the syntax.
     pub name: String,
-    /// Its peer address.
+    /// `host:port` of its peer port; unique in the list.
     pub peer_addr: String,
     /// Its client address. If absent, the member itself reports it.
     pub client_addr: Option<String>,
@@ -32,11 +32,11 @@ pub struct PortAddr {
 /// Which connections to an address use TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TlsMode {
-    /// None.
+    /// No connection uses TLS.
     Off,
-    /// Those that start with a handshake.
+    /// A connection uses TLS if it starts with a handshake.
     Optional,
-    /// All.
+    /// Each connection must use TLS.
     Required,
 }
 

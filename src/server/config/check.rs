@@ -8,13 +8,13 @@ use nezha_raft::{Timing, addr_problem};
 use super::MIB;
 use super::addresses::{PortAddr, TlsMode, items, parse_initial_cluster, parse_join, parse_urls};
 use super::error::ConfigError;
-use super::membership::{Bootstrap, InitialClusterState, SizeSource, split_ordinal};
+use super::membership::{Bootstrap, InitialClusterState, OrdinalName, SizeSource, split_ordinal};
 use super::memory::memory_bytes;
 use super::options::Config;
 use super::tls::PortTls;
 
 impl Config {
-    /// Returns the waits between members.
+    /// Returns the heartbeat interval and the election timeout.
     pub fn timing(&self) -> Timing {
         Timing {
             heartbeat: self.heartbeat_interval,
@@ -24,7 +24,9 @@ impl Config {
 
     /// Completes a parsed configuration.
     pub(super) fn check(mut self) -> Result<Config, ConfigError> {
-        (self.client_tls, self.peer_tls) = self.tls_options.clone().check()?;
+        let tls = self.tls_options.clone().check()?;
+        self.client_tls = tls.client;
+        self.peer_tls = tls.peer;
         self.ignores_certificate_names = self.tls_options.client_cert_auth == Some(false);
         self.history = self.history_options.check()?;
         self.bootstrap = self.choose_bootstrap()?;
@@ -95,13 +97,14 @@ impl Config {
             Some(SizeSource::StatefulSet(set)) => (format!("statefulset:{set}"), Some(set.as_str())),
             Some(SizeSource::File(path)) => (format!("file:{}", path.display()), None),
         };
-        let is_named = |(prefix, _)| stateful_set.is_none_or(|set| set == prefix);
+        let is_named = |name: OrdinalName<'_>| stateful_set.is_none_or(|set| set == name.prefix);
         let reason = if !self.auto_membership {
             "needs --auto-membership".to_owned()
         } else if self.initial_cluster.is_none() {
             "needs --initial-cluster, whose members are never removed".to_owned()
         } else if !split_ordinal(&self.name).is_some_and(is_named) {
-            let (prefix, name) = (stateful_set.unwrap_or("nezha"), &self.name);
+            let prefix = stateful_set.unwrap_or("nezha");
+            let name = &self.name;
             format!("needs a --name with an ordinal, such as {prefix}-0, but it is '{name}'")
         } else {
             return Ok(());

@@ -20,7 +20,7 @@ pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read the configuration file {file}: {source}")]
     Unreadable {
-        /// The file.
+        /// Path of the file, as configured.
         file: String,
         /// Error of the operating system.
         source: std::io::Error,
@@ -28,23 +28,23 @@ pub enum ConfigError {
     /// A required option is missing.
     #[error("--{option} is missing; example: {EXAMPLE}")]
     Missing {
-        /// Name of the option.
+        /// Name of the option, without the leading dashes.
         option: &'static str,
     },
     /// An option needs another one.
     #[error("--{option} needs --{needed}")]
     Incomplete {
-        /// Name of the option.
+        /// Name of the option that is set, without the leading dashes.
         option: String,
-        /// Name of the missing option.
+        /// Name of the missing option, without the leading dashes.
         needed: String,
     },
     /// An option has an invalid value, alone or in combination with others.
     #[error("--{option} {value}: {reason}")]
     Invalid {
-        /// Name of the option.
+        /// Name of the option, without the leading dashes.
         option: &'static str,
-        /// Its value.
+        /// The invalid value, or the invalid item of a list.
         value: String,
         /// What is wrong, and which values are valid.
         reason: String,

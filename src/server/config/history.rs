@@ -82,7 +82,6 @@ impl HistoryConfig {
 }
 
 impl HistoryOptions {
-    /// Validates the options.
     pub(super) fn check(&self) -> Result<HistoryConfig, ConfigError> {
         if let Some(bytes) = self
             .history_bytes_max

@@ -53,9 +53,17 @@ pub(super) fn parse_cluster_state(text: &str) -> Result<InitialClusterState, &'s
     }
 }
 
+/// The parts of a name of the form PREFIX-ORDINAL, which the pods of a StatefulSet have.
+pub struct OrdinalName<'a> {
+    /// The text before the last dash.
+    pub prefix: &'a str,
+    /// The decimal number after the last dash, written without leading zeros.
+    pub ordinal: u64,
+}
+
 /// Splits a name such as `nezha-3` into prefix and ordinal.
-pub fn split_ordinal(name: &str) -> Option<(&str, u64)> {
+pub fn split_ordinal(name: &str) -> Option<OrdinalName<'_>> {
     let (prefix, digits) = name.rsplit_once('-')?;
     let ordinal: u64 = digits.parse().ok()?;
-    (ordinal.to_string() == digits).then_some((prefix, ordinal))
+    (ordinal.to_string() == digits).then_some(OrdinalName { prefix, ordinal })
 }

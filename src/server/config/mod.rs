@@ -23,7 +23,7 @@ pub use addresses::{InitialMember, PortAddr, TlsMode, UNIX_PREFIX, name_problem}
 pub use auth::AuthOptions;
 pub use etcd::{EtcdCommand, with_etcd_flags};
 pub use history::{HistoryConfig, HistoryMode, Retention};
-pub use membership::{Bootstrap, InitialClusterState, SizeSource, split_ordinal};
+pub use membership::{Bootstrap, InitialClusterState, OrdinalName, SizeSource, split_ordinal};
 pub use options::{Config, GcMode, LogFormat, parse_bytes};
 pub use restore::RestoreOptions;
 pub use sources::Options;

@@ -56,7 +56,8 @@ impl Options {
         });
         self.fill_from("environment", Options(from_env.collect()))?;
         if let Some(file) = self.0.get("config") {
-            let (origin, mut from_file) = (file.display().to_string(), read_file(Path::new(file))?);
+            let origin = file.display().to_string();
+            let mut from_file = read_file(Path::new(file))?;
             from_file.0.retain(|key, _| keep_key(key));
             self.fill_from(&origin, from_file)?;
         }

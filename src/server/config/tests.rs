@@ -200,7 +200,8 @@ fn a_read_replica_is_no_initial_member_and_has_no_cluster_size() {
 #[test]
 fn the_cluster_size_needs_automatic_membership_and_an_ordinal() {
     let resolve = |args: &[&str]| resolve_with(&[&["--data-dir=d"], args].concat(), &[]);
-    let (list, auto) = ("--initial-cluster=db-0=h:1", "--auto-membership");
+    let list = "--initial-cluster=db-0=h:1";
+    let auto = "--auto-membership";
     let size = "--cluster-size-from=statefulset:db";
     assert!(!resolve(&["--name=db-0", list]).unwrap().auto_membership);
     let config = resolve(&["--name=db-4", list, auto, size]).unwrap();

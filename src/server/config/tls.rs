@@ -82,6 +82,13 @@ impl PortTls {
     }
 }
 
+/// The result of [`TlsOptions::check`].
+pub(super) struct TlsByPort {
+    pub(super) client: PortTls,
+    /// Also applies to the connections to other members.
+    pub(super) peer: PortTls,
+}
+
 /// The options of one port.
 struct PortOptions {
     /// Start of the names of the options: `peer-` or empty.
@@ -97,7 +104,7 @@ struct PortOptions {
 
 impl TlsOptions {
     /// Returns TLS of the client port and of the peer port. Does not read the files.
-    pub(super) fn check(self) -> Result<(PortTls, PortTls), ConfigError> {
+    pub(super) fn check(self) -> Result<TlsByPort, ConfigError> {
         let names = |list: Option<String>| -> Vec<String> {
             items(&list.unwrap_or_default()).map(str::to_owned).collect()
         };
@@ -127,7 +134,10 @@ impl TlsOptions {
             },
             auto: self.peer_auto_tls.unwrap_or(false),
         };
-        Ok((client.check()?, peer.check()?))
+        Ok(TlsByPort {
+            client: client.check()?,
+            peer: peer.check()?,
+        })
     }
 }
 

@@ -257,18 +257,15 @@ impl Attempt<'_> {
         mut request: Request<AnyMessage>,
         slot: PermitSlot,
     ) -> Result<Response<Bytes>, CallError> {
-        let (
-            Forwarder {
-                responder,
-                raft,
-                connection,
-                ..
-            },
-            call,
-        ) = (self.forwarder, self.call);
+        let Forwarder {
+            responder,
+            raft,
+            connection,
+            ..
+        } = self.forwarder;
         let channel = connection.channel(self.leader.id, self.addr, request.get_ref().encoded_len())?;
         raft.identity().sign(request.metadata_mut(), self.leader.id);
-        let response = peer_call::send(channel, self.path, request, call, slot).await;
+        let response = peer_call::send(channel, self.path, request, self.call, slot).await;
         response.map_err(
             |PeerCallError {
                  status,

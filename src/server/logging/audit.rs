@@ -91,7 +91,8 @@ impl AuditLog {
         LazyLock::force(&AUDIT_LINES_DROPPED);
         let (lines, queue) = mpsc::channel::<(Class, String)>();
         let backlog = Arc::<Mutex<Backlog>>::default();
-        let (path, queued) = (path.to_owned(), backlog.clone());
+        let path = path.to_owned();
+        let queued = backlog.clone();
         std::thread::Builder::new()
             .name("audit".to_owned())
             .spawn(move || {
@@ -180,7 +181,8 @@ mod tests {
     /// Regression: on a slow disk, the writes of one user displaced the lines of all other users.
     #[test]
     fn a_user_that_fills_the_queue_leaves_space_for_others() {
-        let (mut backlog, flooding) = (Backlog::default(), Class::Write("alice".into()));
+        let mut backlog = Backlog::default();
+        let flooding = Class::Write("alice".into());
         while backlog.has_space(&flooding) {
             backlog.add(flooding.clone(), 1 << 20);
         }

@@ -156,7 +156,8 @@ pub fn set_level(level: &str) -> Result<(), String> {
 
 /// Disables the log lines of the crate `target`.
 pub fn disable(target: &str) {
-    let (level, off) = (level(), format!("{target}=off"));
+    let level = level();
+    let off = format!("{target}=off");
     // Directives for modules of the crate would take precedence.
     let others = level
         .split(',')

@@ -128,7 +128,8 @@ mod tests {
     /// Regression: a member that could not reach the others wrote 140 MB of log a day.
     #[test]
     fn repeated_events_are_counted() {
-        let (lines, repeats) = (Lines::default(), Repeats::default());
+        let lines = Lines::default();
+        let repeats = Repeats::default();
         let writer = lines.clone();
         let layer = tracing_subscriber::fmt::layer().with_ansi(false);
         let layer = layer

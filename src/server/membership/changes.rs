@@ -206,7 +206,8 @@ impl MemberChanges {
         member: &MemberInfo,
         deadline: Instant,
     ) -> Result<(), CallError> {
-        let (id, node) = (member.id, member.node.clone());
+        let id = member.id;
+        let node = member.node.clone();
         self.change(deadline, &member.node.name, move |raft| async move {
             raft.update_member(&old, node).await
         })
@@ -226,7 +227,7 @@ impl MemberChanges {
         Ok(())
     }
 
-    /// Removes a member.
+    /// Removes a member, and then replaces the key that signs tokens, because that member has a copy.
     pub async fn remove(&self, member: &MemberInfo, deadline: Instant) -> Result<(), CallError> {
         let id = member.id;
         self.change(deadline, &member.node.name, move |raft| async move {

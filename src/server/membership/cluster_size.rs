@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 
-use crate::config::{Bootstrap, Config, SizeSource, split_ordinal};
+use crate::config::{Bootstrap, Config, OrdinalName, SizeSource, split_ordinal};
 use crate::membership::kubernetes::{KubernetesApi, KubernetesError};
 
 /// Above the size of any Raft cluster. Bounds the work that a wrong number causes.
@@ -28,7 +28,7 @@ impl ClusterSize {
     /// Returns `None` without `--cluster-size-from`. Errors: the source is a StatefulSet, and this process is
     /// not in a pod.
     pub fn new(config: &Config) -> Result<Option<Self>, KubernetesError> {
-        let (Some(source), Bootstrap::InitialCluster(initial), Some((prefix, _))) = (
+        let (Some(source), Bootstrap::InitialCluster(initial), Some(OrdinalName { prefix, .. })) = (
             &config.cluster_size_from,
             &config.bootstrap,
             split_ordinal(&config.name),
@@ -71,7 +71,7 @@ impl ClusterSize {
 
     /// Returns the ordinal of a member that scaling may add and remove.
     pub fn scalable_ordinal(&self, name: &str) -> Option<u64> {
-        let (prefix, ordinal) = split_ordinal(name)?;
+        let OrdinalName { prefix, ordinal } = split_ordinal(name)?;
         (prefix == self.prefix && !self.initial.iter().any(|initial| initial == name)).then_some(ordinal)
     }
 

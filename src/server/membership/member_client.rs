@@ -41,7 +41,8 @@ pub async fn connect(
             error.root_cause()
         )
     })?;
-    let (raft, recipient) = (raft.clone(), member.id);
+    let raft = raft.clone();
+    let recipient = member.id;
     Ok(MaintenanceServiceClient::with_interceptor(
         channel,
         Signer { raft, recipient },

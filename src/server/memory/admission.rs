@@ -66,7 +66,8 @@ impl Upload {
     /// Waits until the connection may send a message of `bytes`. Its large messages arrive one after the
     /// other, so that they do not all stay incomplete. Errors: OVERLOADED.
     pub async fn start(account: &Account, bytes: u64) -> Result<Self, CallError> {
-        let (mut input, mut slot) = (None, None);
+        let mut input = None;
+        let mut slot = None;
         // The member that forwards a call has already applied these limits.
         if account.id.member == 0 && bytes > u64::from(WINDOW_BYTES) {
             slot = Some(account.limits.acquire(Limit::UploadBytes, bytes).await);
@@ -99,7 +100,8 @@ impl UnadmittedBytes {
     /// Errors: OVERLOADED if such messages take half of the exhausted budget, and this client is above its
     /// share.
     pub fn count(account: &Account, bytes: u64, window: u32) -> Result<Self, CallError> {
-        let (accountant, bytes) = (account.accountant(), bytes.min(window.into()));
+        let accountant = account.accountant();
+        let bytes = bytes.min(window.into());
         if accountant.is_exhausted()
             && accountant.used_for(Purpose::Forwarded) > accountant.budget / 2
             && account.get(Count::Memory).saturating_add(bytes) > accountant.share()
@@ -163,7 +165,7 @@ pub enum BodyKind {
 /// Limits of the messages in a body.
 #[derive(Debug, Clone, Copy)]
 pub struct MessageLimit {
-    /// Kind of the body.
+    /// Decides whether further messages may follow, and how long each waits for admission.
     pub kind: BodyKind,
     /// Maximum message size in bytes.
     pub message_bytes_max: u64,
@@ -305,7 +307,8 @@ impl AdmittedBody {
                 RESPONSE_WINDOW_BYTES,
             )?);
         }
-        let (account, until) = (self.account.clone(), self.until);
+        let account = self.account.clone();
+        let until = self.until;
         let admission = async move {
             let upload = if is_upload {
                 Some(Upload::start(&account, bytes).await?)
@@ -327,7 +330,8 @@ impl AdmittedBody {
     /// Delivers the received bytes of the admitted message, of which `left` bytes are missing. Returns `None`
     /// while the cost of its decoding is unknown.
     fn deliver(&mut self, left: u64) -> Result<Option<Bytes>, CallError> {
-        let (buffered, is_stream) = (self.buffered.len() as u64, self.buffers.is_some());
+        let buffered = self.buffered.len() as u64;
+        let is_stream = self.buffers.is_some();
         if buffered > left && !is_stream {
             return Err(errors::invalid_request(
                 "message",
@@ -368,7 +372,8 @@ impl AdmittedBody {
 
     /// Counts the received bytes of a client before a wait. Errors: OVERLOADED.
     fn count_buffered(&mut self) -> Result<(), CallError> {
-        let (account, bytes) = (&self.account, self.buffered.len() as u64);
+        let account = &self.account;
+        let bytes = self.buffered.len() as u64;
         if account.id.member != 0 || self.limit.kind == BodyKind::Response {
             return Ok(());
         }

@@ -71,6 +71,16 @@ pub fn host_of(address: SocketAddr) -> IpAddr {
     }
 }
 
+/// A read whose streamed response has expired.
+#[derive(Debug)]
+pub struct ExpiredRead {
+    /// Identifies a retry of the request.
+    pub hash: u64,
+    pub expired_at: Instant,
+    /// The response to the first retry.
+    pub error: CallError,
+}
+
 /// A connection of a client.
 #[derive(Debug)]
 pub struct Connection {
@@ -86,9 +96,8 @@ pub struct Connection {
     /// Why the connection must end. Only the accountant sets it.
     pub cut_off: SetOnce<String>,
     pub limits: ClientLimits,
-    /// The hash of each read whose streamed response has expired recently, the time of the expiry, and the
-    /// error for its retry.
-    pub expired_reads: Mutex<Vec<(u64, Instant, CallError)>>,
+    /// The reads that have expired recently, and that the client has not retried yet.
+    pub expired_reads: Mutex<Vec<ExpiredRead>>,
     /// Slots in the queues of the accountant.
     pub(super) queued: [Semaphore; PURPOSES],
     /// For each purpose: when the client last read a response while a task waited for its earlier calls.

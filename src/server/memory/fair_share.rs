@@ -270,10 +270,8 @@ impl ShortageRounds {
         self.times = Some((first, now));
         self.moved_at = shortage.is_moving.then_some(now).or(self.moved_at);
         let is_recent = |at: Option<Instant>| at.is_some_and(|at| now < at + shortage.admission_timeout);
-        let (any_claim, urgent_claim) = (
-            shortage.claim(&shortage.waiters),
-            shortage.claim(&shortage.urgent),
-        );
+        let any_claim = shortage.claim(&shortage.waiters);
+        let urgent_claim = shortage.claim(&shortage.urgent);
         // The large connections of other users are then spared.
         let has_user_above = clients.iter().any(|client| {
             shortage.users_above_share.contains(&client.user())

@@ -20,7 +20,7 @@ pub mod response_body;
 pub mod response_writer;
 
 pub use accountant::{Account, Accountant, CONNECTION_BYTES, Permit, SCAN_THREADS_MAX, SHARE_BYTES_MIN};
-pub use connection::{ClientId, Connection, Count, Counted, host_of};
+pub use connection::{ClientId, Connection, Count, Counted, ExpiredRead, host_of};
 pub use fair_share::Cause;
 pub use ledger::Purpose;
 pub use limits::{ClientLimits, Limit, Slot};

@@ -107,7 +107,8 @@ impl ResponseBody {
     /// message, and the [`OpenCall`] of a forwarded call.
     pub fn wrap(mut response: Response<Body>, call: Option<OpenCall>) -> Response<Self> {
         let extensions = response.extensions_mut();
-        let (permit, call) = (extensions.remove(), call.or_else(|| extensions.remove()));
+        let permit = extensions.remove();
+        let call = call.or_else(|| extensions.remove());
         response.map(|inner| Self { inner, call, permit })
     }
 }

@@ -51,7 +51,6 @@ static METHODS: LazyLock<HashMap<String, MethodMetrics>> = LazyLock::new(|| {
     methods
 });
 
-/// Metrics of one method.
 struct MethodMetrics {
     /// Type, service and name.
     labels: [String; 3],
@@ -117,7 +116,7 @@ impl CallMetrics {
         matches!(kind, Some("server_stream" | "bidi_stream"))
     }
 
-    /// Ends the call.
+    /// Records the duration of the call and its status `code`.
     pub fn finish(mut self, code: Code) {
         self.end(code);
     }

@@ -96,21 +96,21 @@ metric! {
     )
 }
 metric! {
-    /// Bytes sent to other members.
+    /// Bytes sent to other members, on connections of both directions.
     PEER_SENT_BYTES: IntCounter = register_int_counter!(
         "etcd_network_peer_sent_bytes_total",
         "Number of bytes sent to other members."
     )
 }
 metric! {
-    /// Bytes that clients have sent.
+    /// Bytes received on the client port, including the framing of HTTP but not that of TLS.
     CLIENT_RECEIVED_BYTES: IntCounter = register_int_counter!(
         "etcd_network_client_grpc_received_bytes_total",
         "Number of bytes received on the client port."
     )
 }
 metric! {
-    /// Bytes sent to clients.
+    /// Bytes sent on the client port, including the framing of HTTP but not that of TLS.
     CLIENT_SENT_BYTES: IntCounter = register_int_counter!(
         "etcd_network_client_grpc_sent_bytes_total",
         "Number of bytes sent on the client port."
@@ -170,7 +170,7 @@ metric! {
     )
 }
 metric! {
-    /// Started calls.
+    /// Calls whose headers have arrived, by method.
     CALLS_STARTED: IntCounterVec = register_int_counter_vec!(
         "grpc_server_started_total",
         "Number of started calls. An operation on a pipeline counts as a unary call of KvService.",
@@ -178,7 +178,7 @@ metric! {
     )
 }
 metric! {
-    /// Completed calls.
+    /// Calls that have ended, by method and gRPC code.
     CALLS_HANDLED: IntCounterVec = register_int_counter_vec!(
         "grpc_server_handled_total",
         "Number of completed calls by gRPC code.",
@@ -186,7 +186,7 @@ metric! {
     )
 }
 metric! {
-    /// Duration of calls.
+    /// Duration of calls in seconds, by method.
     CALL_SECONDS: HistogramVec = register_histogram_vec!(
         histogram_opts!(
             "grpc_server_handling_seconds",

@@ -24,11 +24,11 @@ pub use token_key::TokenKeys;
 
 /// All parts of this node. A handler receives only those that it needs: see `Services::new`.
 pub struct NodeState {
-    /// Name of this node.
+    /// The `--name` of this node, unique in the cluster.
     pub name: String,
-    /// Id of this node.
+    /// Raft id of this member; never 0, and never reused in the cluster.
     pub node_id: NodeId,
-    /// Raft.
+    /// Proposes writes, confirms reads, and reports the state of Raft.
     pub raft: RaftHandle,
     /// Log, values and index.
     pub store: Arc<Store>,
@@ -50,7 +50,8 @@ impl NodeState {
         store: Arc<Store>,
         watch_hub: Arc<WatchHub>,
     ) -> Self {
-        let (name, node_id) = (config.name.clone(), identity.node_id);
+        let name = config.name.clone();
+        let node_id = identity.node_id;
         let responder = Arc::new(Responder {
             name: name.clone(),
             node_id,

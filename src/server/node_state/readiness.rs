@@ -130,10 +130,8 @@ impl Readiness {
     ///
     /// Errors: STOPPING if Raft stops during the wait.
     pub async fn wait_known_revision(&self, deadline: Instant) -> Result<u64, CallError> {
-        let (wanted, applied) = (
-            self.leader_revision.load(Ordering::Relaxed),
-            self.store.index().revision(),
-        );
+        let wanted = self.leader_revision.load(Ordering::Relaxed);
+        let applied = self.store.index().revision();
         if applied >= wanted {
             return Ok(applied);
         }

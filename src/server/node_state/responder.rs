@@ -7,15 +7,15 @@ use arc_swap::ArcSwap;
 use nezha_api::errors::{self, CallError, LeaderHint};
 use nezha_api::etcd;
 use nezha_api::v1::ResponseHeader;
-use nezha_raft::{MemberAddrs, NodeId, RaftHandle, RaftStatus, ReadError};
+use nezha_raft::{KnownLeader, NodeId, RaftHandle, RaftStatus, ReadError};
 use nezha_store::index::IndexError;
 use nezha_store::{Store, StoreError};
 
 /// States in each response which member has sent it, and which leader this member knows.
 pub struct Responder {
-    /// Name of this node.
+    /// The `--name` of this node, which its errors state.
     pub name: String,
-    /// Id of this node.
+    /// Raft id of this member, which each response header states.
     pub node_id: NodeId,
     pub(super) cluster_id: u64,
     pub(super) leader: ArcSwap<LeaderInfo>,
@@ -41,21 +41,21 @@ impl From<&RaftStatus> for LeaderInfo {
         let leader = metrics.leader.as_ref();
         Self {
             term: metrics.term,
-            leader: leader.map(|(id, node)| LeaderHint {
-                id: *id,
-                endpoint: node.client_addr.clone(),
+            leader: leader.map(|leader| LeaderHint {
+                id: leader.id,
+                endpoint: leader.node.client_addr.clone(),
             }),
-            leader_peer_addr: leader.map(|(_, node)| node.peer_addr.clone()),
+            leader_peer_addr: leader.map(|leader| leader.node.peer_addr.clone()),
         }
     }
 }
 
 /// Returns the leader to which node `me` redirects clients. Never `me` itself, which Raft may still name
 /// while it steps down or transfers leadership.
-fn other_leader(me: NodeId, leader: Option<(NodeId, MemberAddrs)>) -> Option<LeaderHint> {
-    leader.filter(|(id, _)| *id != me).map(|(id, node)| LeaderHint {
-        id,
-        endpoint: node.client_addr,
+fn other_leader(me: NodeId, leader: Option<KnownLeader>) -> Option<LeaderHint> {
+    leader.filter(|leader| leader.id != me).map(|leader| LeaderHint {
+        id: leader.id,
+        endpoint: leader.node.client_addr,
     })
 }
 
@@ -122,7 +122,7 @@ impl Responder {
     }
 
     /// Like [`Responder::not_leader`], with the leader that Raft returned in its error.
-    pub fn redirect(&self, leader: Option<(NodeId, MemberAddrs)>) -> CallError {
+    pub fn redirect(&self, leader: Option<KnownLeader>) -> CallError {
         errors::not_leader(
             &self.name,
             self.leader_info().term,
@@ -169,6 +169,8 @@ impl Responder {
 
 #[cfg(test)]
 mod tests {
+    use nezha_raft::MemberAddrs;
+
     use super::*;
 
     #[test]
@@ -179,8 +181,9 @@ mod tests {
             client_addr: "h1:7379".into(),
             ..MemberAddrs::default()
         };
-        assert_eq!(other_leader(1, Some((1, node.clone()))), None);
-        assert_eq!(other_leader(2, Some((1, node))).unwrap().endpoint, "h1:7379");
+        let leader = KnownLeader { id: 1, node };
+        assert_eq!(other_leader(1, Some(leader.clone())), None);
+        assert_eq!(other_leader(2, Some(leader)).unwrap().endpoint, "h1:7379");
         assert_eq!(other_leader(1, None), None);
     }
 }

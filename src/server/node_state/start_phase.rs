@@ -33,12 +33,12 @@ pub enum Phase {
 pub struct StartPhase(Arc<watch::Sender<Phase>>);
 
 impl StartPhase {
-    /// Sets the phase.
+    /// Sets the phase that all clones report from now on.
     pub fn set(&self, phase: Phase) {
         self.0.send_replace(phase);
     }
 
-    /// Describes the phase.
+    /// Returns the reason that callers receive while the node is in this phase.
     pub fn text(&self) -> &'static str {
         match *self.0.borrow() {
             Phase::Opening => "opening its files",

@@ -50,7 +50,8 @@ impl TokenKeys {
     /// Returns the number of members that were ever removed; `None` until the last change of the members is
     /// applied. The leader has closed its streams to these members by then. Ids are never reused.
     fn former_members(&self) -> Option<u64> {
-        let (raft, state) = (self.raft.metrics(), self.store.index().state());
+        let raft = self.raft.metrics();
+        let state = self.store.index().state();
         let is_applied = raft.membership_at.map(|id| id.index) == state.membership_log_id.map(|id| id.index);
         // A leader that has removed itself would write the key to its own log.
         let is_member = raft.members.iter().any(|member| member.id == self.node_id);

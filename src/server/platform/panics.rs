@@ -113,7 +113,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_a_panic_of_a_call_without_a_lock_spares_the_process() {
-        let (mutex, mut verdicts) = (Mutex::new(()), Vec::new());
+        let mutex = Mutex::new(());
+        let mut verdicts = Vec::new();
         isolate(async {
             verdicts.extend([is_fatal_panic(file!()), is_fatal_panic("src/store/lib.rs")]);
             let guard = mutex.lock();

@@ -1,3 +1,5 @@
+//! Listens and connects by TCP, by Unix sockets, or in a simulated network.
+
 use std::collections::HashSet;
 use std::future::poll_fn;
 use std::io;
@@ -39,7 +41,7 @@ pub trait Accept: Send + Unpin {
 /// A connection and its remote address.
 pub type Accepted = (Box<dyn Io>, SocketAddr);
 
-/// A connection.
+/// The byte stream of a connection: TCP, a Unix socket, TLS, or a simulated one.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
@@ -136,7 +138,7 @@ async fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
 pub enum Listener {
     /// TCP, with a socket for each address.
     Tcp(Vec<TcpListener>),
-    /// A Unix socket.
+    /// A Unix socket, for an address of the form `unix:path`.
     Unix(UnixListener),
     /// A simulated network.
     Simulated(Box<dyn Accept>),

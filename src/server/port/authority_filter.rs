@@ -140,7 +140,8 @@ impl FieldDecoder {
     }
 
     fn apply_byte(&mut self, byte: &mut u8) {
-        let (is_last, low) = (*byte < 0x80, *byte & 0x7f);
+        let is_last = *byte < 0x80;
+        let low = *byte & 0x7f;
         match self.next {
             Next::Field => {
                 let (has_value, index_max) = match *byte {

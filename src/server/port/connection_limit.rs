@@ -79,7 +79,9 @@ impl OpenConnections {
         serve: impl Future<Output = ()> + Send + 'static,
     ) {
         if let Some(replaced) = self.take_replaced() {
-            let (address, reason, limit) = (replaced.from, "connection_limit", self.max);
+            let address = replaced.from;
+            let reason = "connection_limit";
+            let limit = self.max;
             CLIENT_CUTOFFS.with_label_values(&[reason]).inc();
             tracing::warn!(%address, reason, limit, "client cut off");
             replaced.task.abort();
@@ -87,7 +89,8 @@ impl OpenConnections {
             let _ = replaced.task.await;
         }
         self.accepted += 1;
-        let (number, all) = (self.accepted, self.open.clone());
+        let number = self.accepted;
+        let all = self.open.clone();
         // Locked first, so that the task cannot remove its entry before it exists.
         let mut open = self.open.lock();
         let task = tokio::spawn(async move {
@@ -113,7 +116,8 @@ impl OpenConnections {
         if open.len() < self.max {
             return None;
         }
-        let (now, mut by_address) = (Instant::now(), BTreeMap::<IpAddr, usize>::new());
+        let now = Instant::now();
+        let mut by_address = BTreeMap::<IpAddr, usize>::new();
         let mut by_user = BTreeMap::<u64, usize>::new();
         for connection in open.values() {
             let user = connection.activity.user();
@@ -133,7 +137,8 @@ impl OpenConnections {
             .filter(|connection| connection.activity.has_recent_call(now));
         let are_most_busy = busy.count() > self.max / 2;
         let (number, _) = open.iter().max_by_key(|(number, connection)| {
-            let (activity, number) = (&connection.activity, number.cast_signed());
+            let activity = &connection.activity;
+            let number = number.cast_signed();
             let rank = if is_new(connection) {
                 let is_flood = new_by_kind[kind(connection)] > self.max / 4;
                 (if is_flood { 3 } else { 0 }, -number)
@@ -195,7 +200,8 @@ mod tests {
     /// Regression: next to leaked connections with a watch each, a busy client lost each new connection.
     #[tokio::test(start_paused = true)]
     async fn a_connection_that_only_waits_is_replaced_before_a_busy_one() {
-        let (mut all, leaked) = (OpenConnections::new(2), Account::internal());
+        let mut all = OpenConnections::new(2);
+        let leaked = Account::internal();
         let _watch = leaked.count(Count::OpenCalls, 1);
         add(&mut all, 1, |activity| {
             activity.client.set(Arc::clone(&leaked)).unwrap()

@@ -62,7 +62,9 @@ pub async fn serve(
     socket: &mut Socket,
     state: Arc<SocketState>,
 ) -> Result<(), Failure> {
-    let (limits, account, mut stop) = (served.limits, served.account.clone(), served.stop.clone());
+    let limits = served.limits;
+    let account = served.account.clone();
+    let mut stop = served.stop.clone();
     state.read_quota.store(READ_QUOTA_BYTES, Ordering::Relaxed);
     let mut builder = Builder::new();
     builder
@@ -86,7 +88,8 @@ pub async fn serve(
     };
     let pings = server.connection.ping_pong().expect("it is taken only here");
     let mut next_ping = pin!(ping(pings, Duration::ZERO));
-    let (mut stopped, mut is_stopping) = (pin!(stop.wait_for(|stop| *stop)), false);
+    let mut stopped = pin!(stop.wait_for(|stop| *stop));
+    let mut is_stopping = false;
     let mut cut_off = pin!(account.cut_off.wait());
     let why = loop {
         tokio::select! {

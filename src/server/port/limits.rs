@@ -55,9 +55,17 @@ pub const METRICS_PORT: PortLimits = PortLimits {
     frame_bytes_max: 16 << 10,
 };
 
+/// The result of [`port_limits`].
+pub struct LimitsByPort {
+    /// Limits of the port for clients. Open files and memory may lower its number of connections.
+    pub client: PortLimits,
+    /// Limits of the port for other members. Open files may lower its number of connections.
+    pub peer: PortLimits,
+}
+
 /// Returns the limits of the client port and of the peer port. The minimum shares of all client connections
 /// fit into `client_memory_bytes`.
-pub fn port_limits(files: FileBudget, client_memory_bytes: u64) -> (PortLimits, PortLimits) {
+pub fn port_limits(files: FileBudget, client_memory_bytes: u64) -> LimitsByPort {
     let (clients, members) = connections(files.connections);
     if clients < CLIENT_PORT.connections_max || members < PEER_PORT.connections_max {
         tracing::warn!(
@@ -72,7 +80,10 @@ pub fn port_limits(files: FileBudget, client_memory_bytes: u64) -> (PortLimits, 
         ..port
     };
     let clients = clients.min((client_memory_bytes / SHARE_BYTES_MIN) as usize);
-    (limited(CLIENT_PORT, clients), limited(PEER_PORT, members))
+    LimitsByPort {
+        client: limited(CLIENT_PORT, clients),
+        peer: limited(PEER_PORT, members),
+    }
 }
 
 /// Returns the maximum numbers of client and member connections for `available` file descriptors.

@@ -35,7 +35,7 @@ const LINGER_BYTES_MAX: usize = 16 << 20;
 /// The server of a port.
 #[derive(Clone)]
 pub struct PortServer {
-    /// Its limits.
+    /// Limits on its connections, calls and flow-control windows.
     pub limits: PortLimits,
     /// `None`: without TLS.
     pub tls: Option<TlsAcceptor>,
@@ -45,7 +45,7 @@ pub struct PortServer {
     pub simulated_certificate_name: &'static str,
     /// Counts the memory of its connections.
     pub accountant: Arc<Accountant>,
-    /// Serves its requests.
+    /// Routes each HTTP request to its handler.
     pub service: PortService,
 }
 
@@ -64,8 +64,8 @@ impl PortServer {
                 move |mut listener| async move { Some(((accept(&mut listener).await, mode), listener)) };
             incoming.push(stream::unfold(listener, next).boxed());
         }
-        let (mut connections, mut stopped) =
-            (OpenConnections::new(self.limits.connections_max), stop.clone());
+        let mut connections = OpenConnections::new(self.limits.connections_max);
+        let mut stopped = stop.clone();
         loop {
             let ((stream, from), mode) = tokio::select! {
                 biased;
@@ -171,7 +171,7 @@ impl PortServer {
                 let name = client_name(&stream).filter(|_| !self.ignores_certificate_names);
                 return Some((Box::new(stream), name.unwrap_or_default()));
             }
-            // Checks whether the port is open disconnect without sending data.
+            // A probe that only checks whether the port is open disconnects without sending data.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
             Err(error) => {
                 TLS_HANDSHAKE_FAILURES

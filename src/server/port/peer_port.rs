@@ -111,12 +111,12 @@ impl PeerPort {
     /// Returns the response of a node without an identity.
     fn identify_as_new(&self, request: peer::IdentifyRequest) -> peer::IdentifyResponse {
         let own = &self.own;
-        if let Some(new) = request.known_member
-            && new.addr == own.config.advertise_peer
-            && addr_problem(&new.caller_addr, false).is_none()
-            && let Some(new) = MemberCall::new(&own.config, request.cluster_id, new)
+        if let Some(known) = request.known_member
+            && known.addr == own.config.advertise_peer
+            && addr_problem(&known.caller_addr, false).is_none()
+            && let Some(call) = MemberCall::new(&own.config, request.cluster_id, known)
         {
-            own.caller.send_modify(|caller| new.replace(caller));
+            own.caller.send_modify(|caller| call.replace(caller));
         }
         let is_called = own.caller.borrow().as_ref().is_some_and(MemberCall::is_current);
         peer::IdentifyResponse {
@@ -203,7 +203,8 @@ impl PeerService for PeerPort {
             }
             None => Response::new(self.identify_as_new(request.into_inner())),
         };
-        let (message, config) = (response.get_mut(), &self.own.config);
+        let message = response.get_mut();
+        let config = &self.own.config;
         message.name.clone_from(&config.name);
         message.client_addr.clone_from(&config.advertise_client);
         message.feature_level = feature_level::supported();
@@ -359,7 +360,8 @@ mod tests {
 
     /// Returns the service of member 1, which has recorded start 1 of member 2 with incarnation 20.
     fn server() -> PeerServer {
-        let (fs, dir) = (Arc::new(CrashFs::new()), Path::new("/data"));
+        let fs = Arc::new(CrashFs::new());
+        let dir = Path::new("/data");
         fs.create_dir_all(dir).unwrap();
         let peers = DataDir::unlocked(fs, dir).unwrap().peers().unwrap();
         peers.record_start(2, 20, 0, 1, "n2:2").unwrap();

@@ -23,7 +23,7 @@ use crate::memory::admission::WINDOW_BYTES;
 use crate::memory::{Account, Count, Counted, Permit, Purpose};
 use crate::platform::Mutex;
 
-/// The side of the handler.
+/// The body that the handler reads. It shares its buffer with a [`Drain`].
 pub struct RequestBody(Arc<Mutex<Input>>);
 
 /// The side of the task of the call. The body fails when it is dropped.

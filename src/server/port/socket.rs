@@ -85,7 +85,8 @@ impl AsyncRead for Throttled {
         if !state.is_http2 {
             return Pin::new(&mut this.stream).poll_read(cx, buf);
         }
-        let (quota, before) = (state.read_quota.load(Ordering::Relaxed), buf.filled().len());
+        let quota = state.read_quota.load(Ordering::Relaxed);
+        let before = buf.filled().len();
         if quota == 0 {
             return Poll::Pending;
         }

@@ -149,7 +149,8 @@ mod tests {
         let sizes = [1, 300, COPIED_BYTES_MAX, 9, COPIED_BYTES_MAX, 3 * BUFFER_BYTES, 5];
         let writes = sizes.map(|size| Vec::from_iter((0..size).map(|n| (n % 251) as u8)));
         let (socket, mut client) = duplex(1000);
-        let (mut buffer, mut received) = (&WriteBuffer::new(socket, Account::internal()), Vec::new());
+        let mut buffer = &WriteBuffer::new(socket, Account::internal());
+        let mut received = Vec::new();
         let write = async {
             for bytes in &writes {
                 buffer.write_all(bytes).await?;
@@ -170,7 +171,8 @@ mod tests {
 
     #[tokio::test]
     async fn small_writes_wait_for_the_owner_and_are_counted_while_the_socket_is_full() {
-        let ((socket, mut client), account) = (duplex(1000), Account::internal());
+        let (socket, mut client) = duplex(1000);
+        let account = Account::internal();
         let mut buffer = &WriteBuffer::new(socket, account.clone());
         buffer.write_all(&[7; 1500]).await.unwrap();
         buffer.flush().await.unwrap();

@@ -82,7 +82,8 @@ mod tests {
     /// Regression: one client with small puts in a loop held all transfers at the minimum rate.
     #[test]
     fn the_rate_falls_with_the_writes_in_progress() {
-        let (mut controller, now) = (CatchUpController::default(), Instant::now());
+        let mut controller = CatchUpController::default();
+        let now = Instant::now();
         let id = |index| {
             Some(LogId {
                 index,

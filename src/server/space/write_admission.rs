@@ -32,11 +32,11 @@ pub enum WriteStallCause {
     },
     /// The put does not fit on the disk of a follower that a majority needs.
     Follower {
-        /// Name of the follower.
+        /// The `--name` of the follower with the least free space among those that a majority needs.
         name: String,
         /// Bytes that it still has for puts.
         free: u64,
-        /// Size of the put.
+        /// Size of the put, in bytes.
         needed: u64,
     },
 }
@@ -46,7 +46,7 @@ pub enum WriteStallCause {
 pub struct WriteStalls {
     /// Writes that waited and were then admitted.
     pub delayed: u64,
-    /// Writes that were rejected.
+    /// Writes that did not fit on a disk until their deadline.
     pub rejected: u64,
 }
 

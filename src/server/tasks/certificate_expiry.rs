@@ -22,7 +22,7 @@ struct TlsPort {
     acceptor: TlsAcceptor,
 }
 
-/// The certificates of this member.
+/// Monitors the expiry of the certificates of the client port and of the peer port.
 pub struct Certificates(Vec<TlsPort>);
 
 impl Certificates {
@@ -58,7 +58,8 @@ impl Certificates {
                 Ok(left) => format!("expires in {} days", left.as_secs() / DAY.as_secs()),
                 Err(_) => "has expired".to_owned(),
             };
-            let (name, [file, created]) = (port.name, port.options);
+            let name = port.name;
+            let [file, created] = port.options;
             warnings.push(format!(
                 "the certificate of the {name} port {state}: replace the file of {file}; with {created}, \
                  restart kvd"

@@ -13,7 +13,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Ratio of a pause to the pass before it, so that constant deletes cause no constant compaction.
 const PAUSE_FACTOR: u32 = 5;
 
-/// Runs until the runtime ends.
+/// Compacts the deleted rows of the index, with a pause after each pass. Runs until the runtime ends.
 pub async fn run(store: Arc<Store>) {
     let mut pause = PAUSE_MIN;
     loop {

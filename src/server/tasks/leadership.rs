@@ -30,7 +30,7 @@ impl Leadership {
         }
     }
 
-    /// Runs until the node stops.
+    /// Transfers leadership whenever this member leads and is unfit. Runs until the node stops.
     pub async fn run(self) {
         let NodeState {
             raft,

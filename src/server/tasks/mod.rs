@@ -34,15 +34,15 @@ pub use replica_check::OwnHash;
 
 /// The state that background loops share with handlers.
 pub struct Tasks {
-    /// Garbage collection.
+    /// Runs the gc jobs, and measures the disk space.
     pub gc: Arc<GcWorker>,
-    /// The scrubs.
+    /// Verifies the checksums of this member, periodically and on request.
     pub scrubber: Arc<Scrubber>,
     /// Decides which past revisions the cluster keeps.
     pub compactor: Arc<Compactor>,
-    /// The timers of the leases.
+    /// Revokes expired leases while this member is the leader.
     pub lessor: Arc<Lessor>,
-    /// The certificates of the ports.
+    /// Warns if the certificate of a port expires soon.
     pub certificates: Arc<Certificates>,
     /// Changes of the members, on request or automatically.
     pub member_changes: Arc<MemberChanges>,
@@ -85,7 +85,9 @@ impl Tasks {
 
     /// Starts all loops. They run until the runtime ends.
     pub fn start(&self, config: &Config, node: &Arc<NodeState>, dialer: Dialer, own_hash: OwnHash) {
-        let (raft, store, writes) = (&node.raft, &node.store, self.gc.write_controller());
+        let raft = &node.raft;
+        let store = &node.store;
+        let writes = self.gc.write_controller();
         spawn(self.gc.clone().run());
         spawn(self.gc.clone().delete_released_files());
         spawn(self.gc.clone().monitor_space());

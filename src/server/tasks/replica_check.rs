@@ -166,7 +166,8 @@ impl Comparison {
             "no majority shows which are correct. Next: keep all data directories, start all members, and \
              run `kvctl check replicas`"
         };
-        let (names, index) = (names.join(", "), self.ours.applied_index);
+        let names = names.join(", ");
+        let index = self.ours.applied_index;
         Difference {
             is_minority,
             description: format!(
@@ -191,7 +192,8 @@ impl ReplicaCheck {
     /// Compares one range after another until the node stops.
     pub async fn run(mut self) {
         self.pass.start = self.node.store.marks().comparison_start();
-        let (mut has_agreed, mut saved) = (true, Instant::now());
+        let mut has_agreed = true;
+        let mut saved = Instant::now();
         loop {
             if has_agreed && self.node.store.marks().difference().is_some() {
                 sleep(CLEARING_INTERVAL).await;
@@ -203,7 +205,8 @@ impl ReplicaCheck {
             }
             if saved.elapsed() >= SAVE_INTERVAL {
                 saved = Instant::now();
-                let (store, start) = (self.node.store.clone(), self.pass.start.clone());
+                let store = self.node.store.clone();
+                let start = self.pass.start.clone();
                 let save = move || store.marks().set_comparison_start(&start);
                 // Fails only while the process ends.
                 let _ = self.node.store.executor().spawn_blocking(save).await;

@@ -20,7 +20,7 @@ use crate::platform::Mutex;
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay after a scrub has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(3600);
-/// A scrub works for at least this time, and then sleeps [`PAUSE_FACTOR`] times as long. It so takes a
+/// A scrub works for at least this time, and then sleeps [`PAUSE_FACTOR`] times as long. It thus takes a
 /// twentieth of one processor and of the time of any disk, and slows down if clients keep them busy.
 const WORK_TIME: Duration = Duration::from_millis(1);
 const PAUSE_FACTOR: u32 = 19;
@@ -69,7 +69,7 @@ impl Scrubber {
         }
     }
 
-    /// Runs until the runtime ends.
+    /// Runs each scrub that is due or requested, until the runtime ends.
     pub async fn run(self: Arc<Self>) {
         loop {
             let this = self.clone();
@@ -89,7 +89,8 @@ impl Scrubber {
         };
         tracing::info!(verified_bytes = position.verified_bytes, "scrub started");
         let store = &self.node.store;
-        let (started, interval_start_ms) = (Instant::now(), position.started_ms);
+        let started = Instant::now();
+        let interval_start_ms = position.started_ms;
         let (error, delay) = match self.scrub_from(position) {
             Ok(corrupt_files) => {
                 let finished_ms = store.executor().clock_ms();
@@ -119,7 +120,8 @@ impl Scrubber {
 
     /// Marks a scrub as running if one is due, and returns its position. Blocking.
     fn start_if_due(&self) -> Option<ScrubPosition> {
-        let (store, is_scheduled) = (&self.node.store, self.is_scheduled());
+        let store = &self.node.store;
+        let is_scheduled = self.is_scheduled();
         let unfinished = store
             .marks()
             .scrub_position()
@@ -151,7 +153,8 @@ impl Scrubber {
             }
         };
         save(&start);
-        let (mut resumed, mut saved) = (Instant::now(), Instant::now());
+        let mut resumed = Instant::now();
+        let mut saved = Instant::now();
         scrub(store, &self.node.raft.identity().peers, start, &mut |position| {
             self.status.lock().verified_bytes = position.verified_bytes;
             if resumed.elapsed() >= WORK_TIME {
@@ -169,7 +172,8 @@ impl Scrubber {
 
     /// Whether the interval has passed. Starts it in a new store, and after the clock went back. Blocking.
     fn is_scheduled(&self) -> bool {
-        let (marks, now_ms) = (self.node.store.marks(), self.node.store.executor().clock_ms());
+        let marks = self.node.store.marks();
+        let now_ms = self.node.store.executor().clock_ms();
         let mut last = marks.last_scrub();
         if !(1..=now_ms).contains(&last.interval_start_ms) {
             last.interval_start_ms = now_ms;
@@ -218,7 +222,8 @@ impl VoterScrubs {
 
     /// Returns `None` if a call fails.
     async fn has_ended(&self, corrupt: NodeId, voter: &MemberInfo) -> Option<bool> {
-        let (node, mut remote) = (&self.local.node, None);
+        let node = &self.local.node;
+        let mut remote = None;
         let status = if voter.id == node.node_id {
             self.local.status()
         } else {

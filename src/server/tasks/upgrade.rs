@@ -20,7 +20,8 @@ const INTERVAL_HEARTBEATS: u32 = 5;
 pub async fn run(raft: RaftHandle, node_id: NodeId, store: Arc<Store>) {
     let current = || store.index().state().feature_level;
     let timing = raft.timing();
-    let (mut logged, mut leads_since) = (Vec::new(), Instant::now());
+    let mut logged = Vec::new();
+    let mut leads_since = Instant::now();
     while current() < feature_level::supported() {
         tokio::time::sleep(timing.heartbeat * INTERVAL_HEARTBEATS).await;
         let metrics = raft.metrics();

@@ -5,8 +5,13 @@ use std::sync::Arc;
 
 use super::event::Event;
 
-/// Identifies a change: its revision, and its position among the changes of this revision.
-pub(super) type ChangeId = (u64, u32);
+/// Identifies a change. Ids sort in the order in which apply has made the changes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct ChangeId {
+    pub(super) revision: u64,
+    /// Position among the changes of this revision, from 0.
+    pub(super) position: u32,
+}
 
 /// All events from one revision up to the published one.
 pub(super) struct EventCache {
@@ -64,11 +69,16 @@ impl EventCache {
 
     /// Returns the events of `changes`, which are in order; `None` if some are missing.
     pub(super) fn get(&self, changes: &[ChangeId]) -> Option<impl Iterator<Item = &Arc<Event>>> {
-        let events = changes.chunk_by(|a, b| a.0 == b.0).flat_map(move |changes| {
-            let offset = self.offset(changes[0].0);
-            changes.iter().map(move |id| &self.events[offset + id.1 as usize])
+        let by_revision = changes.chunk_by(|a, b| a.revision == b.revision);
+        let events = by_revision.flat_map(move |changes| {
+            let offset = self.offset(changes[0].revision);
+            changes
+                .iter()
+                .map(move |id| &self.events[offset + id.position as usize])
         });
-        let is_cached = changes.first().is_none_or(|first| first.0 >= self.first_revision);
+        let is_cached = changes
+            .first()
+            .is_none_or(|first| first.revision >= self.first_revision);
         is_cached.then_some(events)
     }
 

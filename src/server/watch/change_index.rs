@@ -35,8 +35,9 @@ struct IndexedChange {
     position: u32,
 }
 
+/// The changes of the revisions `first..=last`.
 #[derive(Default)]
-struct RevisionBlock {
+struct RevisionSpan {
     first: u64,
     last: u64,
     /// Spans are evicted in this order.
@@ -49,32 +50,36 @@ struct RevisionBlock {
     lacks_deletes: bool,
 }
 
-impl RevisionBlock {
+impl RevisionSpan {
     fn bytes(&self) -> usize {
         SPAN_OVERHEAD_BYTES + self.keys.len() + size_of_val(&self.changes[..])
     }
 
-    fn push(&mut self, (revision, position): ChangeId, key: &[u8], is_delete: bool) {
+    fn push(&mut self, id: ChangeId, key: &[u8], is_delete: bool) {
         self.changes.push(IndexedChange {
             key_offset: self.keys.len() as u32,
             key_len: key.len() as u16,
             is_delete,
-            revision_offset: (revision - self.first) as u32,
-            position,
+            revision_offset: (id.revision - self.first) as u32,
+            position: id.position,
         });
         self.keys.extend_from_slice(key);
     }
 
     /// Ends the span before `revision` if it is full and has no change of this revision.
     fn ends_before(&mut self, revision: u64, bytes_max: usize) -> bool {
-        if self.bytes() >= bytes_max && self.changes.last().is_some_and(|last| self.id(last).0 < revision) {
+        let is_earlier = |change: &IndexedChange| self.id(change).revision < revision;
+        if self.bytes() >= bytes_max && self.changes.last().is_some_and(is_earlier) {
             self.last = self.last.min(revision - 1);
         }
         revision > self.last
     }
 
     fn id(&self, change: &IndexedChange) -> ChangeId {
-        (self.first + u64::from(change.revision_offset), change.position)
+        ChangeId {
+            revision: self.first + u64::from(change.revision_offset),
+            position: change.position,
+        }
     }
 
     fn key(&self, change: &IndexedChange) -> &[u8] {
@@ -90,11 +95,11 @@ impl RevisionBlock {
     }
 
     /// Merges two adjacent spans.
-    fn merge(&self, other: &RevisionBlock) -> RevisionBlock {
-        let mut merged = RevisionBlock {
+    fn merge(&self, other: &RevisionSpan) -> RevisionSpan {
+        let mut merged = RevisionSpan {
             first: self.first.min(other.first),
             last: self.last.max(other.last),
-            ..RevisionBlock::default()
+            ..RevisionSpan::default()
         };
         for span in [self, other] {
             for change in &span.changes {
@@ -117,7 +122,10 @@ impl RevisionBlock {
 
     fn find(&self, watch: &Watch, is_delete: bool) -> impl Iterator<Item = ChangeId> {
         let changes = self.in_range(watch, is_delete).iter();
-        let unknown = (is_delete && self.lacks_deletes).then_some((self.last, 0));
+        let unknown = (is_delete && self.lacks_deletes).then_some(ChangeId {
+            revision: self.last,
+            position: 0,
+        });
         changes.map(|change| self.id(change)).chain(unknown)
     }
 }
@@ -125,7 +133,7 @@ impl RevisionBlock {
 #[derive(Default)]
 struct ChangeIndexState {
     /// By first revision. They do not overlap.
-    spans: BTreeMap<u64, Arc<RevisionBlock>>,
+    spans: BTreeMap<u64, Arc<RevisionSpan>>,
     /// First revision of each span, by its number.
     ages: BTreeMap<u64, u64>,
     bytes: usize,
@@ -139,7 +147,7 @@ struct ChangeIndexState {
 }
 
 impl ChangeIndexState {
-    fn span(&self, revision: u64) -> Option<&Arc<RevisionBlock>> {
+    fn span(&self, revision: u64) -> Option<&Arc<RevisionSpan>> {
         let (_, span) = self.spans.range(..=revision).next_back()?;
         (revision <= span.last).then_some(span)
     }
@@ -150,6 +158,25 @@ impl ChangeIndexState {
             self.bytes -= span.bytes();
         }
     }
+}
+
+/// The result of [`ChangeIndex::find`].
+pub(super) struct FoundChanges {
+    /// In ascending order.
+    pub(super) changes: Vec<ChangeId>,
+    /// The watch has no other changes up to this revision.
+    pub(super) last: u64,
+}
+
+/// The work and the size of a [`ChangeIndex`].
+#[cfg(test)]
+pub(super) struct ChangeIndexStats {
+    /// Number of built spans, including those that were merged or evicted.
+    pub(super) built: u64,
+    /// Number of spans that exist.
+    pub(super) spans: usize,
+    /// Memory of the spans that exist.
+    pub(super) bytes: usize,
 }
 
 /// An index by key of the changes that watches have recently searched.
@@ -171,10 +198,10 @@ impl ChangeIndex {
         }
     }
 
-    /// Returns the first changes of `watch` in `revisions`, in order, and the revision up to which they are
-    /// complete. `None` if the index lacks the first revision.
-    pub(super) fn find(&self, watch: &Watch, revisions: RangeInclusive<u64>) -> Option<(Vec<ChangeId>, u64)> {
-        let (mut found, mut next) = (Vec::new(), *revisions.start());
+    /// Returns the first changes of `watch` in `revisions`; `None` if the index lacks the first revision.
+    pub(super) fn find(&self, watch: &Watch, revisions: RangeInclusive<u64>) -> Option<FoundChanges> {
+        let mut found = Vec::new();
+        let mut next = *revisions.start();
         while next <= *revisions.end() && found.len() <= EVENTS_MAX {
             let Some(span) = self.state.lock().span(next).cloned() else {
                 break;
@@ -182,17 +209,18 @@ impl ChangeIndex {
             // A merged span may repeat revisions.
             let unread = next..=*revisions.end();
             for is_delete in [false, true].into_iter().filter(|kind| !watch.omits(*kind)) {
-                found.extend(span.find(watch, is_delete).filter(|id| unread.contains(&id.0)));
+                let changes = span.find(watch, is_delete);
+                found.extend(changes.filter(|id| unread.contains(&id.revision)));
             }
             next = span.last + 1;
         }
         let mut last = (next - 1).min(*revisions.end());
         if found.len() > EVENTS_MAX {
-            last = found.select_nth_unstable(EVENTS_MAX).1.0;
-            found.retain(|id| id.0 <= last);
+            last = found.select_nth_unstable(EVENTS_MAX).1.revision;
+            found.retain(|id| id.revision <= last);
         }
         found.sort_unstable();
-        (next > *revisions.start()).then_some((found, last))
+        (next > *revisions.start()).then_some(FoundChanges { changes: found, last })
     }
 
     /// Returns the keys that `watch` reads from the history for `revisions`, which are in order. A watch that
@@ -206,8 +234,8 @@ impl ChangeIndex {
         {
             let (indexed, rest) = revisions.split_at(revisions.partition_point(|at| *at <= span.last));
             let puts = span.in_range(watch, false).iter();
-            let puts = puts.filter(|put| indexed.binary_search(&span.id(put).0).is_ok());
-            seeks.extend(puts.map(|put| (span.id(put).0, KeyRange::new(span.key(put), b""))));
+            let puts = puts.filter(|put| indexed.binary_search(&span.id(put).revision).is_ok());
+            seeks.extend(puts.map(|put| (span.id(put).revision, KeyRange::new(span.key(put), b""))));
             revisions = rest;
         }
         seeks.extend(revisions.iter().map(|revision| (*revision, watch.range.clone())));
@@ -227,7 +255,8 @@ impl ChangeIndex {
             std::mem::replace(&mut state.is_building, true)
         };
         if !is_building {
-            let (index, executor) = (self.clone(), self.store.executor());
+            let index = self.clone();
+            let executor = self.store.executor();
             drop(executor.spawn_blocking(move || index.build_spans()));
         }
         failed.await.map_or(Ok(()), Err)
@@ -247,7 +276,7 @@ impl ChangeIndex {
     }
 
     /// Wakes the watchers whose span exists, and returns an empty span for one of the others.
-    fn next_span(&self) -> Option<(RevisionBlock, oneshot::Sender<IndexError>)> {
+    fn next_span(&self) -> Option<(RevisionSpan, oneshot::Sender<IndexError>)> {
         let mut state = self.state.lock();
         let mut waiting = std::mem::take(&mut state.waiting);
         waiting.retain(|(revision, waiter)| !waiter.is_closed() && state.span(*revision).is_none());
@@ -255,31 +284,34 @@ impl ChangeIndex {
         // history is larger than the index.
         let oldest = (0..waiting.len()).min_by_key(|at| waiting[*at].0);
         let chosen = waiting.remove(oldest.filter(|_| state.built.is_multiple_of(2)).unwrap_or(0));
-        (state.waiting, state.is_building) = (waiting, chosen.is_some());
+        state.waiting = waiting;
+        state.is_building = chosen.is_some();
         let (first, waiter) = chosen?;
         let next = state.spans.range(first..).next();
-        let span = RevisionBlock {
+        let span = RevisionSpan {
             first,
             last: next.map_or(state.published, |(next, _)| next - 1),
-            ..RevisionBlock::default()
+            ..RevisionSpan::default()
         };
         Some((span, waiter))
     }
 
     /// Adds changes to an empty span until it is full. Returns false if its first revision is compacted.
-    fn fill(&self, span: &mut RevisionBlock) -> Result<bool, IndexError> {
+    fn fill(&self, span: &mut RevisionSpan) -> Result<bool, IndexError> {
         let bytes_max = self.bytes_max / SPANS;
         let cache = self.cache.read();
         if let Some(events) = cache.events_from(span.first) {
-            let mut id = (0, 0);
+            let mut id = ChangeId::default();
             for event in events {
                 if span.ends_before(event.revision(), bytes_max) {
                     break;
                 }
-                id = (
-                    event.revision(),
-                    if event.revision() == id.0 { id.1 + 1 } else { 0 },
-                );
+                if event.revision() == id.revision {
+                    id.position += 1;
+                } else {
+                    id.revision = event.revision();
+                    id.position = 0;
+                }
                 span.push(id, &event.change.key, event.change.new.is_none());
             }
             return Ok(true);
@@ -299,16 +331,20 @@ impl ChangeIndex {
                 } else if change.is_delete && span.bytes() > 2 * bytes_max {
                     span.lacks_deletes = true;
                 } else {
-                    span.push((change.revision, change.position), &change.key, change.is_delete);
+                    let id = ChangeId {
+                        revision: change.revision,
+                        position: change.position,
+                    };
+                    span.push(id, &change.key, change.is_delete);
                 }
             }
             Ok(true)
         })?
     }
 
-    fn insert(&self, mut span: RevisionBlock) {
+    fn insert(&self, mut span: RevisionSpan) {
         // Merges small spans of similar size, so that their number is logarithmic.
-        let small_neighbour = |span: &RevisionBlock| {
+        let small_neighbour = |span: &RevisionSpan| {
             let state = self.state.lock();
             let bytes_max = (2 * span.bytes()).min((self.bytes_max / SPANS).saturating_sub(span.bytes()));
             let neighbours = [state.span(span.first - 1), state.span(span.last + 1)];
@@ -334,10 +370,13 @@ impl ChangeIndex {
         state.spans.insert(span.first, Arc::new(span));
     }
 
-    /// Returns the number of built spans, and the number and the bytes of those that exist.
     #[cfg(test)]
-    pub(super) fn stats(&self) -> (u64, usize, usize) {
+    pub(super) fn stats(&self) -> ChangeIndexStats {
         let state = self.state.lock();
-        (state.built, state.spans.len(), state.bytes)
+        ChangeIndexStats {
+            built: state.built,
+            spans: state.spans.len(),
+            bytes: state.bytes,
+        }
     }
 }

@@ -71,7 +71,7 @@ impl EventFiles {
 /// A change, as watches receive it.
 pub(super) struct Event {
     pub(super) change: Change,
-    origin: EventFiles,
+    files: EventFiles,
     /// Whether `parts` keeps the encoding for other watches.
     is_shared: bool,
     /// The encoded fields `type` and `kv`, and the encoded field `prev_kv`.
@@ -79,10 +79,10 @@ pub(super) struct Event {
 }
 
 impl Event {
-    pub(super) fn new(change: Change, origin: &EventFiles, is_shared: bool) -> Self {
+    pub(super) fn new(change: Change, files: &EventFiles, is_shared: bool) -> Self {
         Self {
             change,
-            origin: origin.clone(),
+            files: files.clone(),
             is_shared,
             parts: Default::default(),
         }
@@ -197,7 +197,7 @@ impl EncodedEvent {
         encoding::encode_varint(self.message_len() as u64, to);
     }
 
-    /// Returns the message.
+    /// Decodes the parts to etcd's message `Event`. Copies the keys and values.
     pub fn decode(&self) -> etcd::Event {
         etcd::Event::decode(&self.parts.concat()[..]).expect("this module has encoded it")
     }
@@ -237,7 +237,8 @@ impl WatchReaders {
         read: impl FnOnce(&Arc<SuperVersion>) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
         let _group_slot = self.group_slots[self.group].acquire().await;
-        let (slot, store) = (self.slots.clone().acquire_owned().await, self.store.clone());
+        let slot = self.slots.clone().acquire_owned().await;
+        let store = self.store.clone();
         let read = self.store.executor().spawn_blocking(move || {
             let _slot = slot;
             read(&store.super_version())
@@ -254,7 +255,7 @@ impl WatchReaders {
         let super_version = LazyCell::new(|| self.store.super_version());
         let encode = |event: &Arc<Event>| {
             event.encode(prev_kv, |entry| {
-                if entry.value_len() > PIECE_BYTES || !event.origin.is(&super_version) {
+                if entry.value_len() > PIECE_BYTES || !event.files.is(&super_version) {
                     return Ok(None);
                 }
                 Ok(super_version.try_read(entry, &event.change.key)?)
@@ -270,13 +271,13 @@ impl WatchReaders {
         self.run(move |super_version| {
             // The pinned SuperVersion keeps each segment that still has live bytes (I5).
             let live_bytes = LazyCell::new(|| super_version.index().live_bytes());
-            let exists = |origin: &EventFiles, segment| {
-                origin.is(super_version)
-                    || origin.store_number == super_version.number() && live_bytes.contains_key(&segment)
+            let exists = |files: &EventFiles, segment| {
+                files.is(super_version)
+                    || files.store_number == super_version.number() && live_bytes.contains_key(&segment)
             };
             let encode = |event: &Arc<Event>| {
                 let value = |entry: &IndexEntry| match entry.segment() {
-                    Some(segment) if !exists(&event.origin, segment) => Ok(None),
+                    Some(segment) if !exists(&event.files, segment) => Ok(None),
                     _ => Ok(Some(super_version.read(entry, &event.change.key)?)),
                 };
                 event.encode(prev_kv, value)?.ok_or(ReadError::Moved)
@@ -355,7 +356,8 @@ impl EventReader {
     }
 
     async fn read_piece(&mut self) -> Result<Vec<EncodedEvent>, ReadError> {
-        let (mut piece, mut bytes) = (Vec::new(), 0);
+        let mut piece = Vec::new();
+        let mut bytes = 0;
         while let Some(event) = self.rest.pop_front_if(|event| {
             bytes += event.encoded_len_max(self.prev_kv);
             bytes <= PIECE_BYTES || piece.is_empty()

@@ -34,7 +34,7 @@ pub(super) type Seeks = BTreeSet<(u64, KeyRange)>;
 #[derive(Default)]
 pub(super) struct Page {
     pub(super) selections: VecDeque<(WatchId, Selection)>,
-    /// Upper bound of its memory.
+    /// Upper bound of the memory of its events.
     pub(super) bytes: usize,
 }
 
@@ -48,18 +48,25 @@ impl Page {
         seeks: impl Fn(&PageRequest) -> Seeks,
     ) -> Result<Page, IndexError> {
         WATCH_HISTORY_READS.inc();
-        let (view, origin) = (super_version.index().view()?, EventFiles::of(super_version));
-        let (mut page, mut reader, mut count) = (Page::default(), HistoryReader::new(&*view), 0);
+        let view = super_version.index().view()?;
+        let files = EventFiles::of(super_version);
+        let mut page = Page::default();
+        let mut reader = HistoryReader::new(&*view);
+        let mut count = 0;
         while let Some(request) = requests.pop_front_if(|_| count < EVENTS_MAX) {
             if request.revisions[0] < view.state().oldest_changes() {
                 continue;
             }
-            let event = |change| Arc::new(Event::new(change, &origin, false));
+            let event = |change| Arc::new(Event::new(change, &files, false));
             let changes = read_changes(&mut reader, &request.watch, seeks(&request))?;
             let events: Vec<_> = changes.into_iter().map(event).collect();
             count += events.len();
             page.bytes += events.iter().map(|event| event.bytes()).sum::<usize>();
-            page.selections.push_back((request.id, (events, request.last)));
+            let selection = Selection {
+                events,
+                last: request.last,
+            };
+            page.selections.push_back((request.id, selection));
         }
         Ok(page)
     }

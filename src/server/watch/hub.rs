@@ -30,10 +30,29 @@ const LOCKED_STEPS_MAX: usize = 256;
 /// Maximum number of waiting watchers with which apply may run on an async worker.
 const WORKER_WATCHERS_MAX: usize = 1024;
 
-/// Identifies a watcher: its group, and a unique number.
-pub(super) type WatcherId = (u64, u64);
-/// A revision, and the watches that have no earlier event since they have subscribed.
-pub(super) type Notification = (u64, BTreeSet<WatchId>);
+/// Identifies a watcher. Ids sort by group, so that the hub wakes the watchers of a group one after another.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct WatcherId {
+    /// The watchers of a group have one share of the reading threads.
+    pub(super) group: u64,
+    /// Unique among all watchers of the hub.
+    number: u64,
+}
+
+/// Reports the end of some subscriptions of one watcher.
+pub(super) struct Notification {
+    /// The watches have had no event between their subscription and this revision.
+    pub(super) revision: u64,
+    pub(super) watches: BTreeSet<WatchId>,
+}
+
+/// The notifications that a watcher takes at the start of a round.
+pub(super) struct NotificationBatch {
+    pub(super) notifications: VecDeque<Notification>,
+    /// The notifications are complete up to this revision.
+    pub(super) published: u64,
+}
+
 type Watchers = BTreeMap<WatcherId, BTreeSet<WatchId>>;
 type Subscriptions = RangeIndex<Watchers>;
 
@@ -127,7 +146,8 @@ fn notify(
     find: impl Fn(&Subscriptions) -> Option<&KeyRange>,
 ) {
     while let Some(range) = find(&registry.subscriptions[no_puts][no_deletes]).cloned() {
-        let (mut watchers, publishing) = (BTreeMap::new(), registry.publishing);
+        let mut watchers = BTreeMap::new();
+        let publishing = registry.publishing;
         registry.subscriptions[no_puts][no_deletes].update(&range, |subscribed| {
             std::mem::swap(subscribed, &mut watchers);
             false
@@ -135,7 +155,7 @@ fn notify(
         registry.subscribed -= watchers.len();
         for (watcher, watches) in watchers {
             if let Some(inbox) = registry.wake_at(watcher, publishing) {
-                inbox.notifications.push_back((revision, watches));
+                inbox.notifications.push_back(Notification { revision, watches });
             }
             step(registry);
         }
@@ -209,7 +229,7 @@ impl WatchHub {
         context: ApplyContext<'_>,
         apply: impl FnOnce(&ApplyContext<'_>) -> Result<Vec<ApplyResult>, IndexError>,
     ) -> Result<Vec<ApplyResult>, IndexError> {
-        let origin = EventFiles::of(&self.store.super_version());
+        let files = EventFiles::of(&self.store.super_version());
         let has_watchers = {
             let registry = self.registry.lock();
             self.is_skipping_changes.send_replace(registry.inboxes.is_empty());
@@ -222,7 +242,7 @@ impl WatchHub {
             ..context
         });
         if results.is_ok() {
-            self.publish(changes.into_inner(), &origin, self.store.index().revision());
+            self.publish(changes.into_inner(), &files, self.store.index().revision());
         }
         self.is_skipping_changes.send_replace(false);
         results
@@ -230,7 +250,7 @@ impl WatchHub {
 
     /// Publishes the revisions up to `revision`. Unless `changes` has all of them, every watch searches the
     /// history.
-    pub(super) fn publish(&self, mut changes: PackedList<Change>, origin: &EventFiles, revision: u64) {
+    pub(super) fn publish(&self, mut changes: PackedList<Change>, files: &EventFiles, revision: u64) {
         let mut registry = self.registry.lock();
         let first = registry.publishing + 1;
         if revision < first {
@@ -251,7 +271,7 @@ impl WatchHub {
             drop(registry);
             let mut cache = self.cache.write();
             for (count, change) in (1..).zip(changes.drain()) {
-                cache.push(Event::new(change, origin, true));
+                cache.push(Event::new(change, files, true));
                 if count % LOCKED_STEPS_MAX == 0 {
                     RwLockWriteGuard::bump(&mut cache);
                 }
@@ -279,7 +299,10 @@ impl WatchHub {
     pub(super) fn open(&self, group: u64, changed: Arc<Notify>) -> WatcherId {
         let mut registry = self.registry.lock();
         registry.last_watcher += 1;
-        let id = (group, registry.last_watcher);
+        let id = WatcherId {
+            group,
+            number: registry.last_watcher,
+        };
         registry.inboxes.entry(id).or_default().changed = changed;
         id
     }
@@ -319,18 +342,22 @@ impl WatchHub {
         self.registry.lock().wake_at(watcher, revision);
     }
 
-    /// Takes the notifications of a watcher. Also returns the revision up to which they are complete.
-    pub(super) fn take_notifications(&self, watcher: WatcherId) -> (VecDeque<Notification>, u64) {
+    /// Empties the inbox of a watcher.
+    pub(super) fn take_notifications(&self, watcher: WatcherId) -> NotificationBatch {
         let mut registry = self.registry.lock();
         let inbox = registry.inboxes.get_mut(&watcher);
         let notifications = inbox.map(|inbox| std::mem::take(&mut inbox.notifications));
-        (notifications.unwrap_or_default(), registry.published)
+        NotificationBatch {
+            notifications: notifications.unwrap_or_default(),
+            published: registry.published,
+        }
     }
 }
 
 /// Returns the number of distinct revisions in `changes`, which are in order.
 fn count_revisions(changes: &PackedList<Change>) -> u64 {
-    let (mut count, mut last) = (0, 0);
+    let mut count = 0;
+    let mut last = 0;
     for change in changes.iter() {
         count += u64::from(change.revision != last);
         last = change.revision;

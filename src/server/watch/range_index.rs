@@ -194,11 +194,13 @@ pub(super) mod tests {
         for seed in seeds(4) {
             let _seed = PrintSeedOnPanic(seed);
             let rng = &mut StdRng::seed_from_u64(seed);
-            let (mut index, mut model) = (RangeIndex::default(), BTreeMap::new());
+            let mut index = RangeIndex::default();
+            let mut model = BTreeMap::new();
             for step in 0..1000 {
                 let start = keys[rng.random_range(0..9)];
                 let end = keys.get(rng.random_range(0..10)).copied().unwrap_or_default();
-                let (range, is_kept) = (KeyRange::new(start, end), rng.random_range(0..1000) > step);
+                let range = KeyRange::new(start, end);
+                let is_kept = rng.random_range(0..1000) > step;
                 index.update(&range, |()| is_kept);
                 model.remove(&range);
                 model.extend(is_kept.then(|| (range, key_range(&start.into(), &end.into()))));

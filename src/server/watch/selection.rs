@@ -10,15 +10,20 @@ const SKIPPED_MAX: usize = 128;
 /// and this number for each event that it selects.
 const SKIPPED_PER_SELECTED_MAX: usize = 8;
 
-/// Events of a watch, and the revision up to which they are complete.
-pub(super) type Selection = (Vec<Arc<Event>>, u64);
+/// The next events of a watch.
+pub(super) struct Selection {
+    /// In the order of their revisions; may be empty.
+    pub(super) events: Vec<Arc<Event>>,
+    /// The watch has no other events up to this revision.
+    pub(super) last: u64,
+}
 
-/// Selects events.
+/// The keys, revisions and types of the events that a client receives.
 #[derive(Debug, Clone)]
 pub struct Watch {
-    /// Their keys.
+    /// The watch omits the events of keys outside of this range.
     pub range: KeyRange,
-    /// Their first revision. It may be in the past or in the future.
+    /// The watch omits the events before this revision. It may be in the past or in the future.
     pub start_revision: u64,
     /// Whether puts are omitted.
     pub no_puts: bool,
@@ -50,13 +55,17 @@ impl Watch {
         events: impl Iterator<Item = &'a Arc<Event>>,
         last: u64,
     ) -> Option<Selection> {
-        let (mut selected, mut bytes) = (Vec::new(), 0);
+        let mut selected = Vec::new();
+        let mut bytes = 0;
         // The revision that is being examined, and the number of selected events before it.
         let (mut revision, mut complete) = (0, 0);
         for (examined, event) in events.take_while(|event| event.revision() <= last).enumerate() {
             if event.revision() > revision {
                 if bytes >= PIECE_BYTES {
-                    return Some((selected, revision));
+                    return Some(Selection {
+                        events: selected,
+                        last: revision,
+                    });
                 }
                 (revision, complete) = (event.revision(), selected.len());
             }
@@ -70,10 +79,16 @@ impl Watch {
             // A large revision gets its own response, which the client may then still accept.
             if bytes > PIECE_BYTES && complete > 0 {
                 selected.truncate(complete);
-                return Some((selected, revision - 1));
+                return Some(Selection {
+                    events: selected,
+                    last: revision - 1,
+                });
             }
             selected.push(event.clone());
         }
-        Some((selected, last))
+        Some(Selection {
+            events: selected,
+            last,
+        })
     }
 }

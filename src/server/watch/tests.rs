@@ -504,10 +504,8 @@ async fn a_watch_is_canceled_if_the_history_started_after_its_first_event() {
 #[tokio::test]
 async fn without_the_history_a_watch_continues_until_it_misses_the_cache() {
     let mut fixture = Fixture::new(4 << 10, 0);
-    let (mut fast, mut slow) = (
-        fixture.watch([all_keys(2)]).await,
-        fixture.watch([all_keys(2)]).await,
-    );
+    let mut fast = fixture.watch([all_keys(2)]).await;
+    let mut slow = fixture.watch([all_keys(2)]).await;
     for number in 0..20 {
         fixture.write([put("k", vec![number; 200])]);
         fixture.apply();

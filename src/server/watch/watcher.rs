@@ -9,6 +9,7 @@ use tokio::sync::Notify;
 use tokio::task::consume_budget;
 
 use super::WatchId;
+use super::change_index::FoundChanges;
 use super::event::{EventReader, ReadError, WatchReaders};
 use super::history::{EVENTS_MAX, Page, PageRequest};
 use super::hub::{Notification, WatchHub, WatcherId};
@@ -26,7 +27,7 @@ const INDEX_WAITS_MAX: usize = 2;
 
 /// The next events of a watch, or its cancellation.
 pub enum Update {
-    /// Its next events.
+    /// All events of the watch in one or more revisions; never empty.
     Events(EventReader),
     /// The history lacks its next events, and the watch has ended. A new one can start at this revision.
     Compacted(u64),
@@ -182,7 +183,9 @@ impl Watcher {
 
     /// Starts a round, after the previous one has ended.
     pub fn start_round(&mut self) {
-        (self.round.notifications, self.published) = self.hub.take_notifications(self.id);
+        let batch = self.hub.take_notifications(self.id);
+        self.round.notifications = batch.notifications;
+        self.published = batch.published;
         let behind = self.unread.range(..=(self.published, WatchId::MAX));
         // The newest first, because their events are in the cache.
         self.round.ready = behind.rev().map(|(_, id)| *id).collect();
@@ -234,8 +237,8 @@ impl Watcher {
         if requested.sum::<usize>() >= EVENTS_MAX {
             return None;
         }
-        while let Some((revision, ids)) = self.round.notifications.front_mut() {
-            let Some(id) = ids.pop_first() else {
+        while let Some(Notification { revision, watches }) = self.round.notifications.front_mut() {
+            let Some(id) = watches.pop_first() else {
                 self.round.notifications.pop_front();
                 continue;
             };
@@ -264,7 +267,8 @@ impl Watcher {
         if first > last {
             return Ok(None);
         }
-        let (watch, cache) = (&state.watch, &self.hub.cache);
+        let watch = &state.watch;
+        let cache = &self.hub.cache;
         let scanned = (cache.read().events_from(first))
             .filter(|_| !state.needs_history)
             .map(|events| watch.scan(events, last));
@@ -278,7 +282,7 @@ impl Watcher {
             self.remove(id);
             return Ok(Some((id, Update::Compacted(oldest))));
         }
-        let Some((changes, last)) = self.hub.change_index.find(watch, first..=last) else {
+        let Some(FoundChanges { changes, last }) = self.hub.change_index.find(watch, first..=last) else {
             self.round.unindexed.push((first, id));
             return Ok(None);
         };
@@ -290,7 +294,8 @@ impl Watcher {
             return self.deliver(id, selection, true).await;
         }
         state.needs_history = false;
-        let revisions = changes.chunk_by(|a, b| a.0 == b.0).map(|changes| changes[0].0);
+        let by_revision = changes.chunk_by(|a, b| a.revision == b.revision);
+        let revisions = by_revision.map(|changes| changes[0].revision);
         self.round.requests.push_back(PageRequest {
             id,
             watch: watch.clone(),
@@ -317,7 +322,7 @@ impl Watcher {
         let index = self.hub.change_index.clone();
         let seeks = move |request: &PageRequest| index.seeks(&request.watch, &request.revisions);
         let read = move |super_version: &_| Ok((Page::read(super_version, &mut requests, seeks)?, requests));
-        let readers = self.hub.history_readers.for_group(self.id.0);
+        let readers = self.hub.history_readers.for_group(self.id.group);
         (self.round.page, self.round.requests) = readers.run(read).await?;
         planted!("slow-watch-loses-event" => self.skip_revision());
         Ok(())
@@ -327,14 +332,16 @@ impl Watcher {
     async fn read_page(
         &mut self,
         id: WatchId,
-        (mut events, last): Selection,
+        Selection { mut events, last }: Selection,
     ) -> Result<Option<(WatchId, Update)>, ReadError> {
         let selection = self.watches[&id].watch.scan(events.iter(), last);
-        let (selected, read_to) = selection.expect("the watch selects all of them");
-        events.drain(..selected.len());
-        let update = self.deliver(id, (selected, read_to), false).await?;
+        let selection = selection.expect("the watch selects all of them");
+        let read_to = selection.last;
+        events.drain(..selection.events.len());
+        let update = self.deliver(id, selection, false).await?;
         if update.is_some() && read_to < last {
-            self.round.page.selections.push_front((id, (events, last)));
+            let rest = Selection { events, last };
+            self.round.page.selections.push_front((id, rest));
         }
         Ok(update)
     }
@@ -343,7 +350,7 @@ impl Watcher {
     async fn deliver(
         &mut self,
         id: WatchId,
-        (events, read_to): Selection,
+        Selection { events, last }: Selection,
         is_cached: bool,
     ) -> Result<Option<(WatchId, Update)>, ReadError> {
         let state = self.watches.get_mut(&id).expect("the watch has selected them");
@@ -360,8 +367,8 @@ impl Watcher {
             reader.memory_bytes += if is_cached { 0 } else { self.round.page.bytes };
             update = Some((id, Update::Events(reader)));
         }
-        self.advance(id, read_to + 1);
-        if is_cached && read_to < self.published {
+        self.advance(id, last + 1);
+        if is_cached && last < self.published {
             self.round.ready.push_front(id);
         }
         Ok(update)
@@ -383,7 +390,9 @@ impl Watcher {
 
 impl Drop for Watcher {
     fn drop(&mut self) {
-        let (hub, watcher, watches) = (self.hub.clone(), self.id, std::mem::take(&mut self.watches));
+        let hub = self.hub.clone();
+        let watcher = self.id;
+        let watches = std::mem::take(&mut self.watches);
         hub.close(watcher);
         WATCH_STREAMS.dec();
         let mut removal = Box::pin(async move {

@@ -36,7 +36,11 @@ fn report(change: Change) -> Report {
             .find(|status| status.name == member.name)
             .map(|status| {
                 let clock = ClockOffset::new(SystemTime::UNIX_EPOCH, status.clock_ms, SystemTime::UNIX_EPOCH);
-                (status.header.clone().unwrap(), status.clone(), clock)
+                MemberResponse {
+                    header: status.header.clone().unwrap(),
+                    status: status.clone(),
+                    clock,
+                }
             });
         EndpointStatus {
             endpoint: member.client_endpoint.clone(),

@@ -148,7 +148,6 @@ impl Store {
         }
     }
 
-    /// Returns the number of waiters.
     #[cfg(test)]
     pub(crate) fn apply_barrier_waiters(&self) -> usize {
         self.apply_barrier.lock().by_index.len()

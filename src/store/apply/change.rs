@@ -26,7 +26,7 @@ use crate::txn::{CommandError, Refusal};
 pub struct Change {
     /// Revision of the store after the log entry.
     pub revision: u64,
-    /// The key.
+    /// The key that was put or deleted.
     pub key: Bytes,
     /// The index entry before the change; `None` if the key was created.
     pub old: Option<IndexEntry>,
@@ -62,7 +62,8 @@ impl Batch<'_> {
         key: &Bytes,
         put: Option<(&RecordRef, i64)>,
     ) -> Result<(), IndexError> {
-        let (revision, log_index) = (self.next_revision, self.log_index());
+        let revision = self.next_revision;
+        let log_index = self.log_index();
         self.set_entry(key, |before| {
             put.map(|(record, lease)| IndexEntry {
                 create_revision: before.map_or(revision, |old| old.create_revision),

@@ -70,7 +70,8 @@ impl Batch<'_> {
     /// Panics unless the history is within its limit, and starts early enough for a read at the compacted
     /// revision. Both hold after each log entry. (I14)
     pub(super) fn assert_history_bounds(&self) {
-        let (history, revision) = (&self.state.history, self.state.revision);
+        let history = &self.state.history;
+        let revision = self.state.revision;
         assert!(
             history.bytes() <= history.bytes_max,
             "I14: the history exceeds its limit: {history:?}"
@@ -90,7 +91,8 @@ impl Batch<'_> {
     /// Switches the history on or off, or changes its limit. Needs its own batch.
     pub(super) fn set_history_limit(&mut self, limit: &SetHistoryLimit) -> Result<(), IndexError> {
         self.set_clock(limit.clock_ms);
-        let (history, revision) = (&mut self.state.history, self.state.revision);
+        let history = &mut self.state.history;
+        let revision = self.state.revision;
         if !history.is_on() {
             history.compacted = if revision == 1 { 0 } else { revision };
             history.start_ms = history.time_ms;
@@ -115,7 +117,8 @@ impl Batch<'_> {
     pub(super) fn compact(&mut self, revision: i64) -> Result<(), CommandError> {
         alarm::check(&mut self.system, false)?;
         check_revision(revision, &self.state)?;
-        let (revision, compacted) = (revision.cast_unsigned(), self.state.compacted());
+        let revision = revision.cast_unsigned();
+        let compacted = self.state.compacted();
         if revision <= compacted && compacted > 0 {
             return Err(Refusal::Compacted(compacted).into());
         }
@@ -159,7 +162,8 @@ impl Batch<'_> {
     /// `changes_max` changes, because a whole bucket would delay other writes. Needs its own batch.
     pub(super) fn trim_history(&mut self, changes_max: usize) -> Result<(), IndexError> {
         let history = &mut self.state.history;
-        let (start, compacted) = (std::mem::take(&mut history.trim_from), history.compacted);
+        let start = std::mem::take(&mut history.trim_from);
+        let compacted = history.compacted;
         let key = std::mem::take(&mut history.trim_key);
         let Some(bucket) = history.buckets.first_mut().filter(|_| start > 0) else {
             return Ok(());
@@ -201,11 +205,9 @@ impl Batch<'_> {
     /// buckets. No read needs these changes, but a watch may start with them. Large ones lose the values of
     /// earlier revisions, as in etcd, to free their space.
     fn split_last_bucket(&mut self) -> Result<(), IndexError> {
-        let (first, buckets, writer) = (
-            self.state.revision,
-            &mut self.state.history.buckets,
-            &mut self.history,
-        );
+        let first = self.state.revision;
+        let buckets = &mut self.state.history.buckets;
+        let writer = &mut self.history;
         self.index.with_view(|view| {
             let mut reader = HistoryReader::new(view);
             let changes: Vec<PastChange> = reader.changes(first..first + 1).collect::<Result<_, _>>()?;

@@ -104,7 +104,8 @@ impl Batch<'_> {
 
     /// Deletes the next keys. Leases follow when no key refers to them.
     fn discard(&mut self, state: &mut ImportState) -> Result<(), IndexError> {
-        let (view, mut pairs) = (self.system.view()?, Vec::new());
+        let view = self.system.view()?;
+        let mut pairs = Vec::new();
         let rest = ScanRange {
             start: Bound::Included(state.discarded_key.clone()),
             ..ScanRange::all()

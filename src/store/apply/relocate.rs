@@ -16,7 +16,7 @@ use crate::{Store, StoreError, SuperVersion};
 
 /// A key whose value gc has copied.
 pub struct Relocation {
-    /// The key.
+    /// The key that the value belongs to.
     pub key: Bytes,
     /// For a value of the history, the revision of the change that has replaced it.
     pub replaced_at: Option<u64>,
@@ -151,7 +151,8 @@ fn relocate_history(
         state: index.state(),
         ..WriteSet::default()
     };
-    let (mut writer, mut overtaken) = (HistoryWriter::default(), 0);
+    let mut writer = HistoryWriter::default();
+    let mut overtaken = 0;
     index.with_view(|view| -> Result<(), StoreError> {
         let mut reader = HistoryReader::new(view);
         let mut kept = Vec::new();

@@ -216,7 +216,8 @@ impl DiskBudget {
 
     /// Waits until entries from the leader fit on the disk, and admits them.
     pub async fn admit_append(self: Arc<Self>, bytes: u64) -> PendingWrite {
-        let (mut disks, mut is_waiting) = (self.disk.subscribe(), false);
+        let mut disks = self.disk.subscribe();
+        let mut is_waiting = false;
         loop {
             let disk = *disks.borrow_and_update();
             if let Some(pending) = self.try_admit(bytes, disk.limit(WriteKind::Append)) {

@@ -24,13 +24,13 @@ pub enum DataDirError {
         action: &'static str,
         /// The file or directory.
         path: PathBuf,
-        /// Its error.
+        /// The error of the operating system.
         source: io::Error,
     },
     /// A file is corrupt.
     #[error("corruption in {} at offset {offset}: {reason}. Next: {REPLACE_NODE}", path.display())]
     Corruption {
-        /// The file.
+        /// Path of the corrupt file.
         path: PathBuf,
         /// Offset in bytes.
         offset: u64,
@@ -41,7 +41,7 @@ pub enum DataDirError {
     #[error("unknown format version in {}: {found}, this build supports {supported}. Next: start the \
              version of kvd that wrote it", path.display())]
     UnknownVersion {
-        /// The file.
+        /// Path of the file that states this version.
         path: PathBuf,
         /// Version in the file.
         found: u32,
@@ -54,7 +54,7 @@ pub enum DataDirError {
         dir.display(), holder_text(*holder)
     )]
     Locked {
-        /// The directory.
+        /// The data directory whose file LOCK is held.
         dir: PathBuf,
         /// Process id of the owner, if known.
         holder: Option<u32>,
@@ -63,9 +63,9 @@ pub enum DataDirError {
     #[error("{} is a symbolic link to {}, which does not exist. Next: mount or create that directory, or \
              choose another --data-dir", link.display(), target.display())]
     DanglingLink {
-        /// The link.
+        /// The configured path of the data directory.
         link: PathBuf,
-        /// Its target.
+        /// The path that the link points to, which does not exist.
         target: PathBuf,
     },
     /// The directory contains data, but no identity.
@@ -75,7 +75,7 @@ pub enum DataDirError {
         dir.display()
     )]
     Missing {
-        /// The directory.
+        /// The data directory that lacks the file IDENTITY.
         dir: PathBuf,
         /// A file or directory with data.
         found: String,
@@ -84,7 +84,7 @@ pub enum DataDirError {
     #[error("{} belongs to node {found} (id {found_id}), not to {wanted}. Next: start with --name {found}, \
              or choose the data directory of {wanted}", dir.display())]
     OtherNode {
-        /// The directory.
+        /// The data directory of the other node.
         dir: PathBuf,
         /// Name in the directory.
         found: String,
@@ -99,7 +99,7 @@ pub enum DataDirError {
              another --data-dir; if the peer address of a member has changed, start without \
              --initial-cluster", dir.display())]
     OtherCluster {
-        /// The directory.
+        /// The data directory of the other cluster.
         dir: PathBuf,
         /// Cluster id in the directory.
         found: u64,
@@ -114,7 +114,7 @@ pub enum DataDirError {
         dir.display()
     )]
     Erased {
-        /// The directory.
+        /// The data directory that lacks the file `member`.
         dir: PathBuf,
     },
     /// A member of etcd has called soon after this member had formed an empty cluster alone.
@@ -125,7 +125,7 @@ pub enum DataDirError {
         dir.display()
     )]
     CalledByEtcd {
-        /// The directory.
+        /// The data directory of the new, empty cluster.
         dir: PathBuf,
         /// Peer URLs of the caller.
         urls: String,
@@ -136,7 +136,7 @@ pub enum DataDirError {
         dir.display(), dir.display()
     )]
     Recovering {
-        /// The directory.
+        /// The data directory, which is unusable until the recovery has finished.
         dir: PathBuf,
     },
     /// A restore was interrupted, or has failed.
@@ -145,19 +145,19 @@ pub enum DataDirError {
         dir.display()
     )]
     Restoring {
-        /// The directory.
+        /// The data directory with the incomplete data.
         dir: PathBuf,
     },
     /// The directory already has an identity.
     #[error("{} already has an identity", dir.display())]
     Exists {
-        /// The directory.
+        /// The data directory whose identity was to be created.
         dir: PathBuf,
     },
     /// The name of the node is invalid.
     #[error("invalid node name {name:?}: must have 1 to {bytes_max} bytes and no control characters")]
     BadName {
-        /// The name.
+        /// The rejected name: empty, too long, or with a control character.
         name: String,
         /// Maximum length.
         bytes_max: usize,

@@ -81,7 +81,8 @@ impl DataDir {
 
     /// Checks that a directory that has run under the name etcd may start. Errors: `Erased`, `CalledByEtcd`.
     pub fn check_etcd_record(&self) -> Result<(), DataDirError> {
-        let (dir, identity) = (self.path.clone(), self.path.join(IDENTITY));
+        let dir = self.path.clone();
+        let identity = self.path.join(IDENTITY);
         let has_data = self
             .fs
             .exists(&identity)

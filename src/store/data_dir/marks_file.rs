@@ -57,7 +57,8 @@ impl MarksFile {
     /// Writes `content` durably. It must [fit](MarksFile::fits). Only the first write needs free space.
     /// Blocking: two syncs.
     pub fn write(&self, content: &impl Serialize) -> Result<(), DataDirError> {
-        let (fs, path) = (self.fs.as_ref(), &self.path);
+        let fs = self.fs.as_ref();
+        let path = &self.path;
         let mut half = checksummed_file::encode(KIND, content);
         assert!(half.len() <= HALF_BYTES, "the marks must fit into their file");
         half.resize(HALF_BYTES, 0);

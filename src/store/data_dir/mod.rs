@@ -129,7 +129,7 @@ impl DataDir {
         &self.write_monitor
     }
 
-    /// The directory.
+    /// Returns the path of the directory that contains IDENTITY, the log and the stores.
     pub fn path(&self) -> &Path {
         &self.path
     }

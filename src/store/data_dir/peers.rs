@@ -74,7 +74,7 @@ pub enum PeerError {
     /// The member has not announced its start.
     #[error("member {id} has not announced its start yet")]
     Unannounced {
-        /// Its id.
+        /// Node id of the sender of the message.
         id: u64,
     },
     /// The data directory of the member was wiped or replaced.
@@ -83,7 +83,7 @@ pub enum PeerError {
          {known:016x}. Next: {REPLACE_NODE}"
     )]
     OtherIncarnation {
-        /// Its id.
+        /// Node id of the member whose incarnation has changed.
         id: u64,
         /// Recorded incarnation.
         known: u64,
@@ -97,7 +97,7 @@ pub enum PeerError {
          docs/operating/recovery.md"
     )]
     Superseded {
-        /// Its id.
+        /// Node id of the sender of the message.
         id: u64,
         /// Start on record.
         known: u64,
@@ -123,7 +123,7 @@ pub enum PeerError {
          check which clients use the peer port, then restart this member"
     )]
     TooMany {
-        /// Its id.
+        /// Node id of the member that was not recorded.
         id: u64,
     },
 }
@@ -142,7 +142,7 @@ pub enum RecordError {
 /// Which of two members runs with an older copy of its data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OlderCopy {
-    /// Neither.
+    /// The records show no older copy on either member.
     None,
     /// This member: the peer has recorded a start that this data directory does not contain.
     Local,

@@ -377,7 +377,8 @@ fn a_peer_with_an_older_copy_is_known_before_anything_is_announced_to_it() {
 
     // Member 1 announces its next start while its response is in flight: the response is outdated, but no
     // member is older.
-    let (before, late) = (pair.peers(1).records(), pair.peers(0).starts(2));
+    let before = pair.peers(1).records();
+    let late = pair.peers(0).starts(2);
     pair.announce(3).unwrap();
     assert_eq!(pair.peers(1).find_older_copy(&before, 1, late), OlderCopy::None);
 }

@@ -66,7 +66,8 @@ impl WriteMonitor {
         let mut writes = self.0.lock();
         writes.running.remove(&id);
         if let Some(error) = fault {
-            let (text, at) = (describe(action, path, error), writes.now);
+            let text = describe(action, path, error);
+            let at = writes.now;
             writes.failed.insert(key, FailedWrite { text, at });
         } else {
             writes.failed.remove(&key);

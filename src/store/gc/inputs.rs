@@ -176,7 +176,8 @@ impl Search<'_> {
 
     /// Returns the next records of `run`; `None` at its end.
     fn next_batch(&self, run: &mut Run<'_>) -> Result<Option<Vec<SegmentRecord>>, StoreError> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while batch.len() < BATCH_RECORDS
             && bytes < BATCH_BYTES
             && let Some(record) = run.next().transpose().map_err(|e| self.error(e))?

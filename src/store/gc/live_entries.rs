@@ -23,7 +23,7 @@ pub(crate) enum SearchEvent {
     Progress(u64),
     /// A live record.
     Live {
-        /// The key.
+        /// The key that the record belongs to.
         key: Bytes,
         /// Its entry, which refers to an input.
         entry: IndexEntry,

@@ -57,7 +57,8 @@ pub(super) fn is_in_use(store: &Store, super_version: &SuperVersion, id: Segment
 
 /// Returns the job that repairs a segment; `None` while apply may still add references to it. Blocking.
 pub fn plan_repair(super_version: &SuperVersion, id: SegmentId) -> Option<GcJob> {
-    let (log, index) = (super_version.log(), super_version.index());
+    let log = super_version.log();
+    let index = super_version.index();
     if let Some(segment) = log.segment(id) {
         // The last entries of the segment may have been truncated.
         let last = segment.last.min(log.last_log_id().map(|last| last.index));
@@ -84,11 +85,18 @@ pub fn plan_repair(super_version: &SuperVersion, id: SegmentId) -> Option<GcJob>
     })
 }
 
+/// A live record that a repair copies.
+pub(super) struct RepairRow {
+    pub(super) row: ValueRow,
+    /// For a value of the history, the revision of the change that has replaced it.
+    pub(super) replaced_at: Option<u64>,
+}
+
 /// Reads the live records of a corrupt segment in batches: from this member, or else from the others.
 pub(super) struct RepairReader<'a> {
     fetch: &'a mut FetchRecords<'a>,
-    /// Rows without their records, and the revisions that have replaced them.
-    batch: Vec<(ValueRow, Option<u64>)>,
+    /// Rows without their records.
+    batch: Vec<RepairRow>,
     batch_bytes: u64,
     pub(super) missing: MissingValues,
     /// Length of the missing records.
@@ -116,7 +124,8 @@ impl<'a> RepairReader<'a> {
     pub(super) fn push(&mut self, key: Bytes, entry: IndexEntry, replaced_at: Option<u64>) {
         self.batch_bytes += entry.record_len(&key);
         let record = None;
-        self.batch.push((ValueRow { key, entry, record }, replaced_at));
+        let row = ValueRow { key, entry, record };
+        self.batch.push(RepairRow { row, replaced_at });
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -124,24 +133,24 @@ impl<'a> RepairReader<'a> {
     }
 
     /// Returns the rows of the batch in their order, without the missing ones. Blocking.
-    pub(super) fn read(&mut self, super_version: &Arc<SuperVersion>) -> Vec<(ValueRow, Option<u64>)> {
+    pub(super) fn read(&mut self, super_version: &Arc<SuperVersion>) -> Vec<RepairRow> {
         let mut rows = std::mem::take(&mut self.batch);
         self.batch_bytes = 0;
         let mut local = ValueReader::local(Arc::clone(super_version));
-        for (row, _) in &rows {
+        for RepairRow { row, .. } in &rows {
             local.push(row.key.clone(), row.entry.clone());
         }
         local.submit();
         let mut wanted = Vec::new();
-        for (row, _) in &mut rows {
+        for RepairRow { row, .. } in &mut rows {
             match local.pop() {
                 Ok(Some(read)) => *row = read,
                 // Also after an I/O error, which a bad sector causes.
                 _ => wanted.push((row.key.clone(), row.entry.clone())),
             }
         }
-        let unread = rows.iter_mut().filter(|(row, _)| row.record.is_none());
-        for ((row, replaced_at), fetched) in unread.zip((self.fetch)(wanted)) {
+        let unread = rows.iter_mut().filter(|live| live.row.record.is_none());
+        for (RepairRow { row, replaced_at }, fetched) in unread.zip((self.fetch)(wanted)) {
             if let Fetched::Record(record) = fetched {
                 row.record = Some(record);
             } else if let Ok(cached) = super_version.read_local(&row.entry, &row.key) {
@@ -153,7 +162,7 @@ impl<'a> RepairReader<'a> {
                     .add(&row.key, *replaced_at, fetched == Fetched::Unavailable);
             }
         }
-        rows.retain(|(row, _)| row.record.is_some());
+        rows.retain(|live| live.row.record.is_some());
         rows
     }
 }

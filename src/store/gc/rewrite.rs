@@ -22,7 +22,7 @@ use nezha_vlog::SegmentId;
 
 use super::inputs::read_inputs;
 use super::live_entries::{SearchEvent, Visitor, find_in_bucket, scan_index};
-use super::repair::{FetchRecords, RepairReader};
+use super::repair::{FetchRecords, RepairReader, RepairRow};
 use crate::index::ValueLocation;
 use crate::{Relocation, Store, StoreError, SuperVersion, ValueReader, ValueRow};
 
@@ -266,7 +266,7 @@ impl Rewriter<'_> {
         repair: &mut RepairReader<'_>,
         on_step: &mut dyn FnMut(GcStep) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>, StoreError> {
-        for (row, replaced_at) in repair.read(self.super_version) {
+        for RepairRow { row, replaced_at } in repair.read(self.super_version) {
             if self.copy(row, replaced_at, on_step)?.is_break() {
                 return Ok(ControlFlow::Break(()));
             }

@@ -105,7 +105,8 @@ impl Pass<'_> {
 
 /// Returns the number of files that were corrupt or missing.
 fn repair_small_files(store: &Store, peers: &Peers) -> Result<u64, StoreError> {
-    let (data, log_dir) = (store.data(), store.data().log_dir());
+    let data = store.data();
+    let log_dir = store.data().log_dir();
     // A wiped directory must not regain its identity: the member would start without its votes and its log.
     data.fs().list(&log_dir).map_err(io_error("list", &log_dir))?;
     let current = {
@@ -130,11 +131,9 @@ fn verify_segment(
     id: SegmentId,
     on_read: &mut dyn FnMut(u64),
 ) -> Result<(), StoreError> {
-    let (fs, values, log_dir) = (
-        store.data().fs().as_ref(),
-        super_version.values(),
-        &super_version.log_dir,
-    );
+    let fs = store.data().fs().as_ref();
+    let values = super_version.values();
+    let log_dir = &super_version.log_dir;
     if let Some(segment) = values.get(id) {
         let walked = segment.reopen_uncached().and_then(|segment| {
             segment.walk(&mut |_, record| on_read(record_len(record.key.len(), record.value.len())))

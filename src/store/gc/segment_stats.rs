@@ -12,7 +12,7 @@ use crate::error::StoreError;
 /// Statistics of a store, for the gc planner.
 #[derive(Debug, Clone)]
 pub struct StoreStats {
-    /// Number of the store.
+    /// Number of the live store, as in `store-<n>/`.
     pub store: u64,
     /// All sealed segments.
     pub segments: Vec<SegmentStat>,

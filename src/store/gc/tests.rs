@@ -26,7 +26,8 @@ use crate::*;
 
 /// Creates a node with several segments of random writes, all applied and purged.
 fn filled(seed: u64) -> (CrashFs, Arc<MapEngine>, Fixture) {
-    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let fs = CrashFs::new();
+    let engine = Arc::new(MapEngine::default());
     let node = fill(Fixture::in_memory(&fs, &engine), seed);
     (fs, engine, node)
 }
@@ -212,7 +213,8 @@ fn install_stops_a_running_job() {
 
 #[test]
 fn unpurged_log_segments_are_deleted_after_the_purge() {
-    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let fs = CrashFs::new();
+    let engine = Arc::new(MapEngine::default());
     let mut node = Fixture::in_memory(&fs, &engine);
     let mut rng = StdRng::seed_from_u64(3);
     while node.store.log().segments().len() < 4 {
@@ -296,7 +298,8 @@ fn the_key_range_of_a_deleted_segment_marks_no_corruption() {
     let (fs, _engine, node) = filled(4);
     run_gc(&node, 1);
     let fs: Arc<dyn nezha_vlog::fs::Fs> = Arc::new(fs);
-    let (dir, no_cache) = (node.store.data().values_dir(1), FileCache::new(0));
+    let dir = node.store.data().values_dir(1);
+    let no_cache = FileCache::new(0);
     let closed = nezha_gc::ValueSegments::open_read_only(&fs, &dir, &no_cache).unwrap();
     run_gc(&node, 2);
     node.store.delete_obsolete_files().unwrap();
@@ -330,7 +333,8 @@ fn concurrent_writes_win_over_relocation() {
     for &seed in &seeds {
         let (_fs, _engine, mut node) = filled(seed);
         let mut rng = StdRng::seed_from_u64(seed);
-        let (jobs, mut rows) = (job(inputs(&node), 1), node.expected());
+        let jobs = job(inputs(&node), 1);
+        let mut rows = node.expected();
         let Fixture { store, writer, .. } = &mut node;
         let store = &*store;
         let mut on_step = |step| {
@@ -423,7 +427,8 @@ fn failed_job_loses_nothing() {
         for skip in 0.. {
             let (fs, engine, mut node) = filled(5);
             fs.inject(FsOperation::Any, skip, with);
-            let (job, number) = (job(inputs(&node), 1), node.store.super_version().number);
+            let job = job(inputs(&node), 1);
+            let number = node.store.super_version().number;
             let result = rewrite(&node.store, &job, number, &mut |_| ControlFlow::Continue(()));
             let result = result.and_then(|_| node.store.delete_obsolete_files());
             if fs.clear_fault() {

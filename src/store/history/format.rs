@@ -44,8 +44,16 @@ pub(super) fn shortcut_key(key: &[u8], revision: u64) -> Vec<u8> {
     out
 }
 
-/// Returns key and revision of a shortcut; `None` if it is invalid.
-pub(super) fn decode_shortcut(row: &[u8]) -> Option<(Bytes, u64)> {
+/// A decoded shortcut row, which names one change of a key.
+pub(super) struct Shortcut {
+    /// The changed key, without escaping.
+    pub(super) key: Bytes,
+    /// Revision of the change.
+    pub(super) revision: u64,
+}
+
+/// Decodes the key of a shortcut row; `None` if it is invalid.
+pub(super) fn decode_shortcut(row: &[u8]) -> Option<Shortcut> {
     let (escaped, revision) = row.strip_prefix(&[SHORTCUT])?.split_last_chunk()?;
     let mut escaped = escaped.strip_suffix(&[0, 0])?.iter();
     let mut key = Vec::with_capacity(escaped.len());
@@ -55,7 +63,10 @@ pub(super) fn decode_shortcut(row: &[u8]) -> Option<(Bytes, u64)> {
             return None;
         }
     }
-    Some((key.into(), u64::from_be_bytes(*revision)))
+    Some(Shortcut {
+        key: key.into(),
+        revision: u64::from_be_bytes(*revision),
+    })
 }
 
 /// Appends `change` to a block whose last change is `previous`.
@@ -81,13 +92,16 @@ pub(super) fn put_change(change: &PastChange, previous: Option<&PastChange>, blo
 /// Returns the changes of a block; `None` if it is invalid or empty. Their keys share the memory of the
 /// block.
 pub(super) fn decode_block(block: &Bytes) -> Option<Vec<PastChange>> {
-    let (mut changes, mut rest) = (Vec::new(), &block[..]);
-    let (mut revision, mut time_ms) = (0u64, 0u64);
+    let mut changes = Vec::new();
+    let mut rest = &block[..];
+    let mut revision = 0u64;
+    let mut time_ms = 0u64;
     while !rest.is_empty() || changes.is_empty() {
         let mut number = || decode_varint(&mut rest).ok();
         revision = revision.wrapping_add(number()?);
         time_ms = time_ms.wrapping_add(number()?);
-        let (position, key_len) = (number()?, usize::try_from(number()?).ok()?);
+        let position = number()?;
+        let key_len = usize::try_from(number()?).ok()?;
         let key = block.slice_ref(rest.split_off(..key_len)?);
         let old = match rest.try_get_u32_le().ok()? as usize {
             0 => None,

@@ -38,7 +38,7 @@ const OVERHEAD_BYTES: u64 = 48;
 pub struct PastChange {
     /// Revision of the store after the change.
     pub revision: u64,
-    /// The key.
+    /// The key that was put or deleted.
     pub key: Bytes,
     /// Position among the changes of its revision, in the order of the operations.
     pub position: u32,

@@ -2,8 +2,6 @@
 
 use std::ops::Range;
 
-use bytes::Bytes;
-
 use super::{PastChange, SHORTCUT_INTERVAL, format};
 use crate::index::{HistoryState, IndexEntry, IndexError, IndexView};
 
@@ -141,7 +139,8 @@ impl<'a> HistoryReader<'a> {
         is_in_range: impl Fn(&[u8]) -> bool,
     ) -> Result<Vec<PastChange>, IndexError> {
         let bucket = self.state.bucket_of(revision);
-        let (bucket, from) = (bucket.ok_or_else(|| self.missing(revision))?, (revision, start));
+        let bucket = bucket.ok_or_else(|| self.missing(revision))?;
+        let from = (revision, start);
         let bounds = self.block.first().zip(self.block.last());
         if !bounds.is_some_and(|(first, last)| (first.sort_key()..=last.sort_key()).contains(&from)) {
             self.block = self.seek_block(bucket, &format::block_key(revision, start))?;
@@ -259,13 +258,13 @@ impl<'a> HistoryReader<'a> {
         Ok(entry.filter(|entry| entry.create_revision <= revision))
     }
 
-    /// Returns key and revision of the shortcut at or after `row`; with `reverse`, at or before it.
+    /// Returns the shortcut at or after `row`; with `reverse`, at or before it.
     pub(super) fn seek_shortcut(
         &self,
         bucket: u64,
         row: &[u8],
         reverse: bool,
-    ) -> Result<Option<(Bytes, u64)>, IndexError> {
+    ) -> Result<Option<format::Shortcut>, IndexError> {
         let found = self.view.seek_history(bucket, row, reverse)?;
         let found = found.filter(|(row, _)| row.first() != Some(&format::BLOCK));
         found
@@ -288,7 +287,7 @@ impl<'a> HistoryReader<'a> {
         reverse: bool,
     ) -> Result<Option<u64>, IndexError> {
         let found = self.seek_shortcut(bucket, &format::shortcut_key(key, revision), reverse)?;
-        Ok(found.and_then(|(found, revision)| (found == key).then_some(revision)))
+        Ok(found.and_then(|shortcut| (shortcut.key == key).then_some(shortcut.revision)))
     }
 
     fn last_shortcut(&self, key: &[u8], revision: u64) -> Result<Option<u64>, IndexError> {

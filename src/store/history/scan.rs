@@ -82,7 +82,8 @@ impl HistoryReader<'_> {
             (Bound::Unbounded, true) => vec![format::SHORTCUT + 1],
         };
         let found = self.seek_shortcut(bucket, &row, range.reverse)?;
-        Ok(found.map(|(key, _)| key).filter(|key| range.contains(key)))
+        let key = found.map(|shortcut| shortcut.key);
+        Ok(key.filter(|key| range.contains(key)))
     }
 }
 
@@ -109,7 +110,8 @@ impl PastScan<'_, '_> {
     /// Scans the range in bounded parts. Without a bound, RocksDB would skip all tombstones of a deleted
     /// range again for each page.
     fn run(mut self) -> Result<(), IndexError> {
-        let (mut rest, mut keys_ahead) = (self.range.clone(), 2);
+        let mut rest = self.range.clone();
+        let mut keys_ahead = 2;
         while let Some(last) = self.read_ahead(keys_ahead)? {
             let mut part = rest.clone();
             let (end, start) = if rest.reverse {

@@ -134,7 +134,8 @@ impl HistoryStore {
     /// jobs.
     fn gc(&mut self, on_copy: impl Fn(&HistoryStore)) -> Vec<RewriteStats> {
         self.node.purge();
-        let (store, mut jobs) = (&self.node.store, Vec::new());
+        let store = &self.node.store;
+        let mut jobs = Vec::new();
         loop {
             let stats = store.segment_stats(store.applied_index()).unwrap();
             let Some(job) = plan(&stats.segments, stats.usage, &Limits::default().manual()) else {
@@ -175,7 +176,9 @@ fn scan(files: &SuperVersion, view: &dyn IndexView, range: &ScanRange, revision:
 /// Counts the bytes of all current and old values, and compares them with the numbers of the index. (I15)
 pub(crate) fn assert_exact_live_bytes(super_version: &SuperVersion) {
     let index = super_version.index();
-    let (mut live, mut by_bucket, mut total) = (BTreeMap::new(), BTreeMap::new(), 0);
+    let mut live = BTreeMap::new();
+    let mut by_bucket = BTreeMap::new();
+    let mut total = 0;
     let mut count = |key: &[u8], entry: &IndexEntry, bucket: Option<u64>| {
         let Some(segment) = entry.segment() else { return };
         *live.entry(segment).or_insert(0) += entry.record_len(key);
@@ -327,7 +330,8 @@ fn check_revision(store: &HistoryStore, past: &BTreeMap<u64, Rows>, revision: u6
             );
         }
     });
-    let (key, limit) = (random_key(rng), rng.random_range(1..4));
+    let key = random_key(rng);
+    let limit = rng.random_range(1..4);
     let count = rows.iter().filter(|row| row.0 >= key).count() as u64;
     let page = store
         .range(RangeRequest {

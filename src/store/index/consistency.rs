@@ -30,7 +30,7 @@ pub enum Inconsistency {
     IndexAhead {
         /// Applied log id of the index.
         applied: LogId,
-        /// Last log id.
+        /// Id of the last entry in the log; the purge point if the log is empty.
         last: Option<LogId>,
     },
     /// At the applied log index, the log has a different entry.
@@ -59,7 +59,7 @@ pub enum Inconsistency {
          recover, {REPLACE_NODE}"
     )]
     SegmentLost {
-        /// The segment.
+        /// The log segment or value segment that the index refers to.
         segment: SegmentId,
         /// Live bytes in it, according to the index.
         live: u64,

@@ -54,7 +54,8 @@ impl HistoryState {
             });
         }
         if self.clock_steps.len() > STEPS_MAX {
-            let (oldest, next) = (self.clock_steps.remove(0), &mut self.clock_steps[0]);
+            let oldest = self.clock_steps.remove(0);
+            let next = &mut self.clock_steps[0];
             // No clock can revert the merged step.
             (next.before_ms, next.is_reverted) = (0, false);
             next.after_ms = next.after_ms.min(oldest.after_ms);
@@ -98,7 +99,8 @@ mod tests {
     /// Writes one revision at each of `seconds`, and returns their corrected times. No client writes during
     /// `idle`.
     fn corrected(seconds: &[u64], idle: std::ops::Range<u64>) -> Vec<u64> {
-        let (mut clock, mut stored) = (HistoryState::default(), Vec::new());
+        let mut clock = HistoryState::default();
+        let mut stored = Vec::new();
         for (revision, second) in (0..).zip(seconds) {
             clock.set_clock(second * 1000, revision);
             stored.push((revision, clock.time_ms));

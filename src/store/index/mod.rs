@@ -67,7 +67,7 @@ pub enum ValueLocation {
 /// Index entry of a live key. Revisions, version and lease have the same meaning as in etcd.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IndexEntry {
-    /// Location of the value.
+    /// The value itself if it is inline, or else the pointer to its record.
     pub location: ValueLocation,
     /// Revision at which the key was created.
     pub create_revision: u64,
@@ -159,7 +159,7 @@ pub struct AppliedState {
     pub applied: Option<LogId>,
     /// Revision of the store: 1 in an empty one, and one more for each log entry that changed keys.
     pub revision: u64,
-    /// Log id of `membership`.
+    /// Id of the log entry that has set `membership`.
     pub membership_log_id: Option<LogId>,
     /// Encoded membership, as in the log; empty before the first one.
     pub membership: Bytes,
@@ -293,9 +293,9 @@ pub enum ScanItem {
     Applied(AppliedState),
     /// A live key.
     Row {
-        /// The key.
+        /// The key as clients see it, without the prefix of the engine.
         key: Bytes,
-        /// Its entry.
+        /// Revisions, lease and value location of the key.
         entry: IndexEntry,
     },
 }

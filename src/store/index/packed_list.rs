@@ -151,7 +151,8 @@ impl Chunk {
     }
 
     fn into_rows<T: Pack>(self) -> impl Iterator<Item = T> {
-        let (mut offset, mut key) = (0, Vec::new());
+        let mut offset = 0;
+        let mut key = Vec::new();
         std::iter::from_fn(move || {
             let mut input = &self.rows[offset..];
             if input.is_empty() {

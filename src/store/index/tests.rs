@@ -219,7 +219,8 @@ fn both_engines_match_the_model() {
             },
         };
         let rocks = RocksIndex::open(dir.path(), &options).unwrap();
-        let (map, mut model) = (MapIndex::new(), Model::new());
+        let map = MapIndex::new();
+        let mut model = Model::new();
         let mut log = LogGen::new(seed, 50);
         for step in 0..60 {
             let count = log.rng.random_range(1..30);
@@ -353,7 +354,8 @@ fn map_engine_crash_restores_the_last_flush() {
 #[test]
 fn both_engines_scan_equally() {
     let dir = tempfile::tempdir().unwrap();
-    let (rocks, map) = (open(dir.path()), MapIndex::new());
+    let rocks = open(dir.path());
+    let map = MapIndex::new();
     // Keys next to the bounds of the ranges, and keys that start with the prefix bytes of meta records.
     let keys: [&[u8]; 9] = [
         b"\x00",

@@ -23,10 +23,14 @@ pub fn list_children(
     mut range: ScanRange,
     request: &ListChildrenRequest,
 ) -> Result<ListChildrenResponse, IndexError> {
-    let (depth, delimiter) = (request.prefix.len(), request.delimiter.first().unwrap_or(&b'/'));
-    let (mut page, mut cost, mut bytes) = (ListChildrenResponse::default(), 0, 0);
+    let depth = request.prefix.len();
+    let delimiter = request.delimiter.first().unwrap_or(&b'/');
+    let mut page = ListChildrenResponse::default();
+    let mut cost = 0;
+    let mut bytes = 0;
     loop {
-        let (mut steps, mut seek_past) = (0, None);
+        let mut steps = 0;
+        let mut seek_past = None;
         view.scan_uncached(&range, &mut |key, entry| {
             let position = key[depth..].iter().position(|byte| byte == delimiter);
             let child_len = position.map_or(key.len(), |position| depth + position + 1);

@@ -41,7 +41,7 @@ impl PinnedView {
         Self::try_new(super_version, |super_version| super_version.index().view())
     }
 
-    /// Returns the view.
+    /// Returns the pinned state of the index, which later commits do not change.
     pub fn view(&self) -> &dyn IndexView {
         self.borrow_dependent().as_ref()
     }
@@ -182,7 +182,8 @@ impl Cursor {
         let Some(mut scan) = self.scan.take() else {
             return Ok(());
         };
-        let (mut held_bytes, mut next) = (0, None);
+        let mut held_bytes = 0;
+        let mut next = None;
         let mut visit = |key: Bytes, entry: IndexEntry| {
             if scan.rows_left == 0 || scan.bytes_left == 0 {
                 self.end = Rest::BeyondLimit;
@@ -237,7 +238,8 @@ mod tests {
         }
         fixture.command(Command::delete(keys[BATCH_KEYS_MAX].as_bytes()));
         fixture.apply();
-        let (all, batch) = (keys.len() as u64, BATCH_KEYS_MAX as u64);
+        let all = keys.len() as u64;
+        let batch = BATCH_KEYS_MAX as u64;
         let cases = [
             (all, u64::MAX, all, Rest::Nothing),
             (batch, u64::MAX, batch, Rest::BeyondLimit),
@@ -256,8 +258,9 @@ mod tests {
                 rows_left,
                 bytes_left,
             };
-            let (mut cursor, mut values, mut rest) =
-                (Cursor::scan(scan, false), Vec::new(), Rest::Rows { value_len: 0 });
+            let mut cursor = Cursor::scan(scan, false);
+            let mut values = Vec::new();
+            let mut rest = Rest::Rows { value_len: 0 };
             while let Rest::Rows { .. } = rest {
                 rest = cursor
                     .read_piece(1000, &|| false, |row, _| values.push(row.value))

@@ -57,7 +57,8 @@ impl ReaderPins {
 
     /// Returns all readers by ascending id. Includes revoked ones until they have dropped their pins.
     pub fn list(&self) -> Vec<Reader> {
-        let (registry, now) = (self.0.lock(), Instant::now());
+        let registry = self.0.lock();
+        let now = Instant::now();
         let readers = registry.by_id.iter().map(|(id, state)| Reader {
             id: *id,
             age: now - state.started,

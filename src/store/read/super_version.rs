@@ -62,7 +62,7 @@ impl SuperVersion {
         self.index.as_ref()
     }
 
-    /// Returns the value segments.
+    /// Returns the value segments of this store, which gc or a received snapshot has written.
     pub fn values(&self) -> &ValueSegments {
         &self.values
     }
@@ -76,7 +76,7 @@ impl SuperVersion {
         by_segment
     }
 
-    /// Returns the log.
+    /// Returns the Raft log, which all stores of a node share.
     pub fn log(&self) -> &Log {
         &self.log
     }
@@ -189,8 +189,8 @@ impl SuperVersion {
         }
     }
 
-    /// Returns the first and last key of a value segment. Blocking: the first call reads the table of the
-    /// segment.
+    /// Returns the first and last key of a value segment. Blocking: the first call reads the block index of
+    /// the segment.
     pub fn key_range(&self, segment: &ValueSegment) -> Result<KeyRange, StoreError> {
         let id = segment.summary().id;
         let keys = self.values_result(segment.key_range());

@@ -83,9 +83,9 @@ enum ReadKind {
 /// A row with its verified value.
 #[derive(Debug, Clone)]
 pub struct ValueRow {
-    /// The key.
+    /// The key that was pushed to the [`ValueReader`].
     pub key: Bytes,
-    /// Its index entry.
+    /// The index entry that was pushed with the key.
     pub entry: IndexEntry,
     /// The value record, as in its segment; `None` if the value is inline.
     pub record: Option<Bytes>,
@@ -168,7 +168,8 @@ impl ValueReader {
         if self.peek().is_none() {
             return Ok(None);
         }
-        let (batch, super_version) = (&mut self.submitted[0], &self.super_version);
+        let batch = &mut self.submitted[0];
+        let super_version = &self.super_version;
         match self.kind {
             ReadKind::Gets => super_version.count_as_get(|| batch.pop(super_version, false)),
             kind => batch.pop(super_version, kind == ReadKind::Local),

@@ -249,7 +249,8 @@ impl SnapshotFrames {
                 Expecting::FrameStart => {
                     // The lengths have their own checksum, because they decide how much is buffered.
                     self.verify(&part[..8], &[], &part[8..])?;
-                    let (item_len, record_len) = (part.get_u32_le() as usize, part.get_u32_le() as usize);
+                    let item_len = part.get_u32_le() as usize;
+                    let record_len = part.get_u32_le() as usize;
                     let len = item_len + record_len;
                     if len > FRAME_BYTES_MAX {
                         return Err(format!("frame too large: {len} bytes, limit {FRAME_BYTES_MAX}"));
@@ -257,7 +258,8 @@ impl SnapshotFrames {
                     self.next = Expecting::FrameRest { item_len, record_len };
                 }
                 Expecting::FrameRest { item_len, record_len } => {
-                    let (item, record) = (part.split_to(item_len), part.split_to(record_len));
+                    let item = part.split_to(item_len);
+                    let record = part.split_to(record_len);
                     self.verify(&item, &record, &part)?;
                     return Ok(Some((decode_item(&item)?, record)));
                 }

@@ -16,6 +16,15 @@ const INSTALL_GRACE: Duration = Duration::from_mins(10);
 #[derive(Clone, Default)]
 pub struct SnapshotPins(Arc<Mutex<Pins>>);
 
+/// The part of the log that one snapshot transfer pins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PinnedLog {
+    /// Node id of the receiver; `None` until [`SnapshotPin::set_receiver`] is called.
+    pub receiver: Option<u64>,
+    /// The entries after this log index are pinned.
+    pub log_index: u64,
+}
+
 #[derive(Default)]
 struct Pins {
     next_id: u64,
@@ -101,11 +110,11 @@ impl SnapshotPins {
     ///
     /// `matched` returns up to which log index a member has the log. After a transfer, the pin advances with
     /// its receiver.
-    pub fn log_indices(&self, matched: impl Fn(u64) -> Option<u64>) -> Vec<(Option<u64>, u64)> {
+    pub fn log_indices(&self, matched: impl Fn(u64) -> Option<u64>) -> Vec<PinnedLog> {
         self.log_indices_at(Instant::now(), matched)
     }
 
-    fn log_indices_at(&self, now: Instant, matched: impl Fn(u64) -> Option<u64>) -> Vec<(Option<u64>, u64)> {
+    fn log_indices_at(&self, now: Instant, matched: impl Fn(u64) -> Option<u64>) -> Vec<PinnedLog> {
         let mut pins = self.lock();
         pins.pins
             .retain(|pin| pin.expires_at.is_none_or(|expires_at| now < expires_at));
@@ -114,7 +123,10 @@ impl SnapshotPins {
             if let Some(matched) = receiver.and_then(&matched) {
                 pin.log_index = pin.log_index.max(matched);
             }
-            (pin.receiver, pin.log_index)
+            PinnedLog {
+                receiver: pin.receiver,
+                log_index: pin.log_index,
+            }
         };
         pins.pins.iter_mut().map(needed_after).collect()
     }
@@ -168,7 +180,8 @@ mod tests {
         let (low, high) = (pins.pin_log(5, Weak::new()), pins.pin_log(9, Weak::new()));
         low.set_receiver(2);
         low.record_response();
-        let low_at = |index| [(Some(2), index), (None, 9)];
+        let pinned = |receiver, log_index| PinnedLog { receiver, log_index };
+        let low_at = |index| [pinned(Some(2), index), pinned(None, 9)];
         assert_eq!(log_indices(Some(7)), low_at(5), "the transfer still runs");
         low.record_install();
         assert!(!pins.is_stalled(2, Instant::now() + INSTALL_GRACE / 2));
@@ -182,7 +195,7 @@ mod tests {
             "the pin advances with its receiver"
         );
         let later = Instant::now() + LINGER;
-        assert_eq!(pins.log_indices_at(later, |_| None), [(None, 9)]);
+        assert_eq!(pins.log_indices_at(later, |_| None), [pinned(None, 9)]);
         drop(high);
         assert_eq!(pins.log_indices_at(later, |_| None), []);
     }

@@ -199,7 +199,8 @@ fn replaced_store_stays_readable_while_pinned_with_rocksdb() {
 
 #[test]
 fn dropped_snapshots_are_deleted() {
-    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let fs = CrashFs::new();
+    let engine = Arc::new(MapEngine::default());
     let (node, old_rows) = old_node(&fs, &engine);
     let staged = stage(&node.store, &snapshot(1, 10)).unwrap();
     let mut staging = node.store.stage().unwrap();
@@ -214,7 +215,8 @@ fn dropped_snapshots_are_deleted() {
 
 #[test]
 fn small_values_are_inline_and_segment_ids_continue() {
-    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let fs = CrashFs::new();
+    let engine = Arc::new(MapEngine::default());
     let (node, _) = old_node(&fs, &engine);
     for round in 0..2 {
         let staged = stage(&node.store, &snapshot(round, 30)).unwrap();
@@ -242,7 +244,8 @@ fn small_values_are_inline_and_segment_ids_continue() {
 
 #[test]
 fn invalid_snapshots_are_rejected() {
-    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let fs = CrashFs::new();
+    let engine = Arc::new(MapEngine::default());
     let (node, old_rows) = old_node(&fs, &engine);
     let assert_rejected = |items: &[(u64, u64, Bytes)]| {
         let mut staging = node.store.stage().unwrap();
@@ -288,7 +291,8 @@ fn invalid_snapshots_are_rejected() {
 
 #[test]
 fn empty_snapshot_can_be_installed() {
-    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let fs = CrashFs::new();
+    let engine = Arc::new(MapEngine::default());
     let (node_before, _) = old_node(&fs, &engine);
     let staged = node_before.store.stage().unwrap().finish(meta()).unwrap();
     node_before.store.install(&staged).unwrap();
@@ -303,7 +307,8 @@ fn empty_snapshot_can_be_installed() {
 
 #[test]
 fn corrupt_value_segment_is_reported() {
-    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let fs = CrashFs::new();
+    let engine = Arc::new(MapEngine::default());
     let (node, _) = old_node(&fs, &engine);
     let new_rows = snapshot(1, 30);
     node.store
@@ -333,9 +338,11 @@ fn corrupt_value_segment_is_reported() {
 /// The new store may use the same id for a segment with live values.
 #[test]
 fn a_gc_job_of_a_replaced_store_deletes_nothing() {
-    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let fs = CrashFs::new();
+    let engine = Arc::new(MapEngine::default());
     let (node, _) = old_node(&fs, &engine);
-    let (replaced, new_rows) = (node.store.super_version(), snapshot(1, 30));
+    let replaced = node.store.super_version();
+    let new_rows = snapshot(1, 30);
     node.store
         .install(&stage(&node.store, &new_rows).unwrap())
         .unwrap();

@@ -23,7 +23,7 @@ pub struct Lease {
     /// Remaining time in seconds at the last checkpoint; 0: the whole TTL.
     #[prost(int64, tag = "3")]
     pub remaining_ttl: i64,
-    /// Number of its keys.
+    /// Number of keys that are attached to the lease.
     #[prost(uint64, tag = "4")]
     pub keys: u64,
     /// Sum of the lengths of its keys in bytes.
@@ -102,7 +102,8 @@ impl dyn IndexView + '_ {
 
 /// Returns the ids of up to `limit` leases, in the order of their rows, from the id `start` on. Blocking.
 pub(crate) fn ids(view: &dyn IndexView, start: i64, limit: usize) -> Result<Vec<i64>, IndexError> {
-    let (start, mut ids) = ([&[Lease::TABLE], &start.to_be_bytes()[..]].concat(), Vec::new());
+    let start = [&[Lease::TABLE], &start.to_be_bytes()[..]].concat();
+    let mut ids = Vec::new();
     view.scan_system(&start, &[Lease::TABLE + 1], &mut |key, _| {
         ids.extend(decode_id(&key[1..]));
         if ids.len() < limit {

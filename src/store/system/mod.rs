@@ -65,10 +65,8 @@ mod tests {
     #[test]
     fn golden_rows() {
         let text = |key: &[u8], value: &[u8]| describe(key, value).ok().map(|row| row.to_string());
-        let (alarms, lease) = (
-            b"\x0a\x04\x08\x07\x10\x02",
-            b"\x08\x3c\x10\x09\x18\x05\x20\x01\x28\x03",
-        );
+        let alarms = b"\x0a\x04\x08\x07\x10\x02";
+        let lease = b"\x08\x3c\x10\x09\x18\x05\x20\x01\x28\x03";
         let id = |table: u8, rest: &[u8]| [&[table, 0, 0, 0, 0, 0, 0, 1, 0x11], rest].concat();
         assert_eq!(
             text(&[1], alarms).unwrap(),

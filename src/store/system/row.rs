@@ -29,7 +29,7 @@ pub struct RowText {
     pub table: &'static str,
     /// The key within the table; empty if the table has only one row.
     pub key: String,
-    /// The value.
+    /// The decoded row in its `Debug` format.
     pub value: String,
 }
 
@@ -155,7 +155,8 @@ impl<'a> SystemBatch<'a> {
                     .view
                     .as_ref()
                     .map_or_else(|| self.index.system_row(key), |view| view.system_row(key));
-                let (value, is_changed) = (value?, false);
+                let value = value?;
+                let is_changed = false;
                 self.slots.insert(key.to_vec(), CachedRow { value, is_changed });
             }
             Ok(self.slots[key].value.clone())
@@ -188,7 +189,8 @@ impl<'a> SystemBatch<'a> {
 
     /// Writes a row; `None` deletes it.
     pub(super) fn set<R: SystemRow>(&mut self, key: &[u8], row: Option<R>) {
-        let (value, is_changed) = (row.map(|row| row.encode_to_vec().into()), true);
+        let value = row.map(|row| row.encode_to_vec().into());
+        let is_changed = true;
         self.slots
             .insert(full_key::<R>(key), CachedRow { value, is_changed });
     }

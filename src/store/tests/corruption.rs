@@ -39,7 +39,7 @@ fn filled(fs: &CrashFs) -> Fixture {
     node
 }
 
-/// Flips a bit in the value of a key; returns its segment and file.
+/// Flips a bit in the value of a key; returns the segment, the file and the offset of its record.
 pub(super) fn flip(fs: &CrashFs, node: &Fixture, key: &[u8]) -> (SegmentId, PathBuf, u64) {
     flip_at(fs, node, key, 700)
 }
@@ -215,18 +215,21 @@ fn read_quarantines_a_value_segment() {
 }
 
 #[test]
-fn corrupt_table_does_not_prevent_planning() {
+fn corrupt_block_index_does_not_prevent_planning() {
     let fs = CrashFs::new();
     let node = filled(&fs);
     run_gc(&node, LEVEL_LOG).unwrap();
-    // The table of the new segment was not read yet.
+    // The block index of the new segment was not read yet.
     let super_version = node.store.super_version();
     let segment = super_version.values().segments()[0].clone();
     let summary = segment.summary();
-    let table = nezha_gc::format::HEADER_BYTES as u64 + summary.record_bytes + 6;
-    assert!(fs.flip_bit(segment.path(), table, 1));
+    let offset = nezha_gc::format::HEADER_BYTES as u64 + summary.record_bytes + 6;
+    assert!(fs.flip_bit(segment.path(), offset, 1));
     let result = segment.key_range();
-    assert!(result.is_err(), "the flipped bit is not in the table: {result:?}");
+    assert!(
+        result.is_err(),
+        "the flipped bit missed the block index: {result:?}"
+    );
     let found = stat(&node, summary.id);
     assert!(!found.eligible);
     assert_eq!(node.store.marks().corrupt_files()[0].segment(), Some(summary.id));
@@ -310,7 +313,8 @@ fn a_lost_value_is_named_until_it_is_overwritten() {
 #[test]
 fn a_range_read_fetches_its_corrupt_records_in_one_round_trip() {
     let fs = CrashFs::new();
-    let (node, other) = (filled(&fs), filled(&CrashFs::new()).store.super_version());
+    let node = filled(&fs);
+    let other = filled(&CrashFs::new()).store.super_version();
     let (sender, requests) = std::sync::mpsc::channel();
     node.store.set_remote_records(Box::new(move |wanted| {
         sender.send(wanted.len()).unwrap();

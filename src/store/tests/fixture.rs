@@ -195,10 +195,8 @@ impl Fixture {
 
     /// Passes all of these entries to one call of [`Store::apply`], and returns its results.
     pub fn apply_batch(&self, context: &ApplyContext) -> Vec<ApplyResult> {
-        let (range, inline_max) = (
-            self.store.applied_index() + 1..u64::MAX,
-            self.store.options().inline_value_max,
-        );
+        let range = self.store.applied_index() + 1..u64::MAX;
+        let inline_max = self.store.options().inline_value_max;
         let entries = self.store.log().entries_without_values(range, inline_max);
         self.store.apply(entries.unwrap(), context).unwrap()
     }

@@ -195,7 +195,8 @@ fn pages_of_the_system_table_cover_each_row_once() {
 
 #[test]
 fn hash_does_not_depend_on_value_locations() {
-    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let fs = CrashFs::new();
+    let engine = Arc::new(MapEngine::default());
     let mut node = Fixture::in_memory(&fs, &engine);
     let mut rng = StdRng::seed_from_u64(7);
     while node.store.log().segments().len() < 5 {
@@ -278,7 +279,8 @@ fn hash_does_not_depend_on_value_locations() {
 
 #[test]
 fn corruption_fails_the_hash() {
-    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let fs = CrashFs::new();
+    let engine = Arc::new(MapEngine::default());
     let mut node = Fixture::in_memory(&fs, &engine);
     node.put(b"a", &[1; 500]);
     node.put(b"b", &[2; 500]);
@@ -320,7 +322,8 @@ fn hash_at_each_index(metas: &[nezha_vlog::Entry]) -> Vec<[u8; 32]> {
 
 #[test]
 fn hash_covers_exactly_the_requested_index() {
-    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let fs = CrashFs::new();
+    let engine = Arc::new(MapEngine::default());
     let mut node = Fixture::in_memory(&fs, &engine);
     let mut rng = StdRng::seed_from_u64(8);
     for _ in 0..200 {
@@ -392,7 +395,8 @@ fn hash_covers_exactly_the_requested_index() {
 /// Apply resumes even if the waiter does not pin the state in time.
 #[test]
 fn slow_waiter_does_not_block_apply_forever() {
-    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let fs = CrashFs::new();
+    let engine = Arc::new(MapEngine::default());
     let mut node = Fixture::in_memory(&fs, &engine);
     node.put(b"a", b"1");
     let store = &node.store;

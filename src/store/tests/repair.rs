@@ -27,7 +27,8 @@ pub(super) fn scrub_node(node: &Fixture) -> u64 {
 
 /// Returns the number of corrupt files, and the position after each read.
 fn scrub_from(node: &Fixture, start: ScrubPosition) -> (u64, Vec<ScrubPosition>) {
-    let (peers, mut positions) = (node.store.data().peers().unwrap(), Vec::new());
+    let peers = node.store.data().peers().unwrap();
+    let mut positions = Vec::new();
     let corrupt = scrub(&node.store, &peers, start, &mut |at| positions.push(at.clone()));
     (corrupt.unwrap(), positions)
 }
@@ -78,7 +79,8 @@ fn request(node: &mut Fixture, request: Request) {
 /// revisions. All values have the same length, so that only their bytes distinguish the versions of a key.
 fn filled(fs: &CrashFs, engine: impl Engine + 'static) -> Fixture {
     let mut node = Fixture::open(Arc::new(fs.clone()), Arc::new(engine)).unwrap();
-    let (bytes_max, clock_ms) = (1 << 30, 1);
+    let bytes_max = 1 << 30;
+    let clock_ms = 1;
     request(
         &mut node,
         Request::SetHistoryLimit(SetHistoryLimit { bytes_max, clock_ms }),
@@ -108,7 +110,8 @@ fn any_flipped_bit_of_a_segment_is_found_and_repaired() {
     let expected = snapshot(&other);
     for seed in seeds(10) {
         let _guard = PrintSeedOnPanic(seed);
-        let (fs, mut rng) = (CrashFs::new(), StdRng::seed_from_u64(seed));
+        let fs = CrashFs::new();
+        let mut rng = StdRng::seed_from_u64(seed);
         let mut node = filled(&fs, MapEngine::default());
         let dirs = [node.store.data().log_dir(), node.store.data().values_dir(1)];
         for _ in 0..30 {
@@ -141,7 +144,8 @@ fn flipped_bits_of_an_open_index_are_found() {
     // The test flushes only once, because a compaction would delete the files that it lists.
     node.store.index().flush().unwrap();
     let verify = || node.store.index().verify(b"", &mut |_, _| {});
-    let (mut missed, mut tables) = (Vec::new(), 0);
+    let mut missed = Vec::new();
+    let mut tables = 0;
     for entry in std::fs::read_dir(dir.path().join("data/store-1/index")).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap();
@@ -231,7 +235,8 @@ fn deleted_small_files_are_written_again_unless_the_directory_is_wiped() {
 
 #[test]
 fn a_scrub_continues_at_its_position_and_skips_nothing() {
-    let (dir, fs) = (tempfile::tempdir().unwrap(), CrashFs::new());
+    let dir = tempfile::tempdir().unwrap();
+    let fs = CrashFs::new();
     let mut node = filled(&fs, RocksBelow(dir.path().into()));
     node.store.flush().unwrap();
     let values = node.store.data().values_dir(1);

@@ -81,7 +81,8 @@ fn new_store_reopens_with_all_writes() {
 
 #[test]
 fn lost_log_tail_is_detected_with_rocksdb() {
-    let (mut opened, mut ahead) = (0, 0);
+    let mut opened = 0;
+    let mut ahead = 0;
     for seed in 0..40 {
         println!("seed {seed}");
         let mut rng = StdRng::seed_from_u64(seed);
@@ -161,7 +162,8 @@ fn crashes_lose_no_acknowledged_write() {
     for seed in 0..60 {
         println!("seed {seed}");
         let mut rng = StdRng::seed_from_u64(seed);
-        let (mut fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+        let mut fs = CrashFs::new();
+        let engine = Arc::new(MapEngine::default());
         let mut expected = Rows::new();
         let mut last = 0;
         for _ in 0..4 {
@@ -197,7 +199,8 @@ fn the_disk_usage_is_known_without_rocksdb() {
 
 #[test]
 fn index_behind_the_purge_point_is_rejected() {
-    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let fs = CrashFs::new();
+    let engine = Arc::new(MapEngine::default());
     let mut node = map_node(&fs, &engine).unwrap();
     for _ in 0..10 {
         node.put(b"k", b"v");
@@ -228,7 +231,8 @@ fn index_behind_the_purge_point_is_rejected() {
 
 #[test]
 fn index_of_another_log_is_rejected() {
-    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let fs = CrashFs::new();
+    let engine = Arc::new(MapEngine::default());
     let mut node = map_node(&fs, &engine).unwrap();
     for _ in 0..3 {
         node.put(b"k", b"v");
@@ -236,7 +240,8 @@ fn index_of_another_log_is_rejected() {
     node.apply();
     node.store.flush().unwrap();
     // A log of the same length, but with another term.
-    let (fs, other) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let fs = CrashFs::new();
+    let other = Arc::new(MapEngine::default());
     let mut node = map_node(&fs, &other).unwrap();
     for index in 1..=3 {
         let entry = Entry {
@@ -270,7 +275,8 @@ fn index_of_another_log_is_rejected() {
 
 #[test]
 fn missing_files_are_reported() {
-    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let fs = CrashFs::new();
+    let engine = Arc::new(MapEngine::default());
     let mut node = map_node(&fs, &engine).unwrap();
     while node.store.log().segments().len() < 3 {
         node.put(format!("key-{}", node.last()).as_bytes(), &[1; 2000]);
@@ -306,7 +312,8 @@ fn missing_files_are_reported() {
     );
 
     // Even if the index was never flushed, so that only CURRENT shows that there was a log.
-    let (young_fs, young_engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let young_fs = CrashFs::new();
+    let young_engine = Arc::new(MapEngine::default());
     drop(map_node(&young_fs, &young_engine).unwrap());
     young_fs.remove_dir_all(&data.log_dir()).unwrap();
     for attempt in 1..=2 {
@@ -326,7 +333,8 @@ fn missing_files_are_reported() {
 
 #[test]
 fn corrupt_log_record_fails_only_its_own_read() {
-    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let fs = CrashFs::new();
+    let engine = Arc::new(MapEngine::default());
     let mut node = map_node(&fs, &engine).unwrap();
     node.put(b"good", &[1; 500]);
     node.put(b"bad", &[2; 500]);

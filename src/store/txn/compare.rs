@@ -108,7 +108,9 @@ impl Chooser<'_> {
         let Some(request) = &compare.compare else {
             return Ok(true);
         };
-        let (mut keys, mut mod_revision, mut all_hold) = (0, 0, true);
+        let mut keys = 0;
+        let mut mod_revision = 0;
+        let mut all_hold = true;
         let keys_left = self.keys_left;
         let mut add = |meta: IndexEntryMeta| {
             keys += 1;

@@ -64,7 +64,8 @@ impl DetachedResult {
 
     /// Returns the result without files. Its keys and values cannot be read.
     pub fn to_result(&self) -> CommandResult {
-        let (revision, previous) = (self.revision, None);
+        let revision = self.revision;
+        let previous = None;
         let put = || TxnResult {
             succeeded: true,
             operations: vec![OperationResult::Put { revision, previous }],

@@ -117,7 +117,8 @@ impl Preparer<'_> {
     }
 
     fn put(&mut self, put: PutRequest) -> Result<log::Put, PrepareError> {
-        let (mut value, mut value_revision) = (put.value, None);
+        let mut value = put.value;
+        let mut value_revision = None;
         if put.ignore_value {
             let found = self.state.get(&put.key)?;
             value_revision = Some(found.as_ref().map_or(0, |(entry, _)| entry.mod_revision));

@@ -21,7 +21,7 @@ const PAIR_BYTES: u64 = 128;
 /// Memory for the selected keys of a transaction.
 pub struct RangeMemory<'a> {
     used: u64,
-    /// In bytes.
+    /// Limit of the memory, in bytes.
     max: u64,
     grow: &'a dyn Fn(u64) -> u64,
 }

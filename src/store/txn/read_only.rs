@@ -41,10 +41,8 @@ fn read_view(
         Ok(branch) => branch,
         Err(error) => return Ok(Err(error.into_refusal().map_err(StoreError::from)?)),
     };
-    let (state, read) = (
-        view.state(),
-        read_branch(&branch, super_version, counts, memory, is_canceled, view)?,
-    );
+    let state = view.state();
+    let read = read_branch(&branch, super_version, counts, memory, is_canceled, view)?;
     Ok(read.map(|txn| CommandResult {
         revision: state.revision,
         log_index: state.applied.map_or(0, |id| id.index),

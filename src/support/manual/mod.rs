@@ -31,7 +31,8 @@ pub fn write_if_requested(command: fn() -> Command) {
 pub fn join_help_lines(mut command: Command) -> Command {
     if let Some(notes) = command.get_after_help().map(ToString::to_string) {
         let is_prose = |line: &str| !line.is_empty() && !line.starts_with(' ');
-        let (mut text, mut is_unfinished) = (String::new(), false);
+        let mut text = String::new();
+        let mut is_unfinished = false;
         for line in notes.lines() {
             text.push(if is_unfinished && is_prose(line) {
                 ' '

@@ -171,7 +171,8 @@ impl Command {
 
     /// Adds the command without its values to a frame's checksum.
     pub(crate) fn hash_without_values(&self, hasher: &mut Hasher) {
-        let (body, records) = (self.as_bytes(), split(self.as_bytes()).1);
+        let body = self.as_bytes();
+        let records = split(self.as_bytes()).1;
         hasher.update(body.split_at(body.len() - records.len()).0);
         without_values(records).for_each(|record| hasher.update(record));
     }
@@ -190,7 +191,8 @@ impl fmt::Display for Command {
 
 /// Splits a valid command into its request and its records.
 fn split(mut body: &[u8]) -> (&[u8], &[u8]) {
-    let (_count, request_len) = (body.get_u16_le(), body.get_u32_le());
+    let _count = body.get_u16_le();
+    let request_len = body.get_u32_le();
     body.split_at(request_len as usize)
 }
 
@@ -207,7 +209,7 @@ fn without_values(mut records: &[u8]) -> impl Iterator<Item = &[u8]> {
 /// A record in the log: its key, and the location of its value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordRef {
-    /// The key.
+    /// The key that the record puts or deletes.
     pub key: Bytes,
     /// Whether the record deletes the key.
     pub is_delete: bool,
@@ -241,7 +243,8 @@ impl CommandLayout {
     ) -> Result<Command, E> {
         let mut records = Vec::with_capacity(self.records.len());
         for record in &self.records {
-            let (is_delete, value_len) = (record.header.is_delete, record.header.value_len);
+            let is_delete = record.header.is_delete;
+            let value_len = record.header.value_len;
             let is_inline = value_len <= inline_max && !is_delete;
             records.push(RecordRef {
                 // A copy: the key must not keep the whole command or read buffer in memory.
@@ -350,7 +353,8 @@ pub(crate) fn decode_command<S: CommandSource>(
     within(COMMAND_HEADER_LEN)?;
     let mut header = source.bytes(0, COMMAND_HEADER_LEN)?;
     visit(&header);
-    let (count, request_len) = (header.get_u16_le(), header.get_u32_le());
+    let count = header.get_u16_le();
+    let request_len = header.get_u32_le();
     if request_len == 0 && count != 1 {
         return Err(invalid("number of records without a request", count.into()).into());
     }

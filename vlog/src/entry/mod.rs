@@ -23,7 +23,7 @@ pub struct Entry {
 /// Content of an [`Entry`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// Nothing.
+    /// No content. Raft appends such an entry when a leader starts its term.
     Blank,
     /// A cluster membership, encoded by the caller.
     Membership(Bytes),

@@ -15,7 +15,7 @@ const FLAG_DELETE: u8 = 1;
 pub struct Record {
     /// Raft log index of its entry.
     pub log_index: u64,
-    /// The key.
+    /// The key that the record puts or deletes; shorter than 4 GiB.
     pub key: Bytes,
     /// The value; empty for a delete.
     pub value: Bytes,

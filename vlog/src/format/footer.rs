@@ -22,7 +22,7 @@ pub struct Footer {
 /// The last part of a footer. Recovery reads it without the offset table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FooterSummary {
-    /// Id of the segment.
+    /// Id of the segment that the footer seals. Decoding rejects the footer of another segment.
     pub segment: SegmentId,
     /// Offset of the footer, which is also the end of the groups, in bytes from the segment start.
     pub offset: u64,
@@ -144,7 +144,9 @@ impl FooterSummary {
             leader_starts_crc: fields.u32()?,
             record_count: fields.u32()?,
         };
-        let (first, count, leader_start_count) = (summary.first, summary.count, summary.leader_start_count);
+        let first = summary.first;
+        let count = summary.count;
+        let leader_start_count = summary.leader_start_count;
         forbid(
             "number of leader starts",
             leader_start_count,

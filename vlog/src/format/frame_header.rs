@@ -8,7 +8,7 @@ use super::{BODY_LEN_MAX, FRAME_HEADER_LEN, INDEX_MAX};
 use crate::error::DecodeError;
 use crate::ids::{LogId, SegmentId};
 
-/// Kind of a frame.
+/// What a frame contains: a log entry, or a change of the hard state. Stored as one byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum FrameKind {
@@ -18,7 +18,7 @@ pub enum FrameKind {
     Membership = 2,
     /// A log entry with a command.
     Command = 3,
-    /// A vote.
+    /// A saved Raft vote. The frame has no body.
     Vote = 4,
     /// The committed log id.
     Committed = 5,
@@ -56,10 +56,10 @@ impl FrameKind {
     }
 }
 
-/// The header of a frame.
+/// The header of a frame, which precedes its body. Layout: see [`crate::format`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FrameHeader {
-    /// Kind of the frame.
+    /// Determines the meaning of `flag`, `log_id` and the body.
     pub kind: FrameKind,
     /// Vote: it is committed. Committed and truncate after: there is no log id.
     pub flag: bool,

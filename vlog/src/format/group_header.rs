@@ -18,7 +18,7 @@ pub struct GroupHeader {
     pub durable_before: u64,
     /// Length of the group in bytes, including header and trailer.
     pub len: u64,
-    /// Number of frames.
+    /// Number of frames in the group; at least 1.
     pub frames: u32,
     /// Number of sectors in which the group has only zeros.
     pub zero_sectors: u32,

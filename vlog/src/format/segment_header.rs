@@ -8,10 +8,10 @@ use crate::error::DecodeError;
 use crate::ids::SegmentId;
 use crate::log::hard_state::HardState;
 
-/// The header of a segment.
+/// The first 160 bytes of a log segment. Layout: see [`crate::format`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentHeader {
-    /// Id of the segment.
+    /// Id of the segment. It must match the file name.
     pub segment: SegmentId,
     /// The segment before it.
     pub previous: Option<SegmentId>,

@@ -233,7 +233,8 @@ mod tests {
     #[test]
     fn complete_blocks_bypass_the_page_cache() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, more) = (dir.path().join("f"), bytes(1 << 20, 0));
+        let path = dir.path().join("f");
+        let more = bytes(1 << 20, 0);
         let file = std::fs::File::create_new(&path).unwrap();
         let write = |direct_io: &DirectIo, len: usize| {
             let bufs = [IoSlice::new(more.get(..len).unwrap())];

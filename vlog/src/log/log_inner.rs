@@ -92,7 +92,8 @@ impl LogInner {
     /// Without a request, blocks until the log is idle and a write is queued.
     pub(crate) fn wait_for_group(&self) -> Wakeup {
         let mut state = self.state();
-        let (mut idle_since, mut requested) = (Instant::now(), None);
+        let mut idle_since = Instant::now();
+        let mut requested = None;
         while !state.closed && state.poison.is_none() {
             let left = if state.queue.needs_sync() {
                 let waited = requested.get_or_insert_with(Instant::now).elapsed();

@@ -1,5 +1,5 @@
 //! The handle of the log: submits writes, and answers questions about the log's state. Reads are in
-//! `read.rs`.
+//! `read/`.
 
 pub(crate) mod entry_cache;
 pub(crate) mod hard_state;

@@ -9,7 +9,7 @@ use crate::log::log_id_list::LogIdList;
 /// A log segment, as far as it is durable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentInfo {
-    /// Id of the segment.
+    /// Id of the segment, which determines its file name.
     pub id: SegmentId,
     /// Length of the file in bytes, without prepared zeros.
     pub bytes: u64,

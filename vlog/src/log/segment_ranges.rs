@@ -9,8 +9,16 @@ use crate::ids::SegmentId;
 pub(crate) struct SegmentRange {
     pub(crate) segment: SegmentId,
     pub(crate) first: u64,
-    /// Inclusive.
+    /// Index of the last entry, inclusive.
     pub(crate) last: u64,
+}
+
+/// Missing entries between two ranges.
+pub(crate) struct IndexGap {
+    /// Index after the last entry of the earlier range.
+    pub(crate) expected: u64,
+    /// Index of the first entry of the later range.
+    pub(crate) got: u64,
 }
 
 /// The live, durable entries by segment: consecutive, in log order, at most one range per segment. An entry
@@ -87,11 +95,13 @@ impl SegmentRanges {
             })
     }
 
-    /// The first gap between two ranges: the index expected and the index found.
-    pub(crate) fn gap(&self) -> Option<(u64, u64)> {
+    /// The first gap between two ranges.
+    pub(crate) fn gap(&self) -> Option<IndexGap> {
         let mut pairs = self.ranges.iter().zip(self.ranges.iter().skip(1));
-        pairs
-            .find(|(a, b)| a.last + 1 != b.first)
-            .map(|(a, b)| (a.last + 1, b.first))
+        let (earlier, later) = pairs.find(|(a, b)| a.last + 1 != b.first)?;
+        Some(IndexGap {
+            expected: earlier.last + 1,
+            got: later.first,
+        })
     }
 }

@@ -18,7 +18,7 @@ const PREFETCH_BYTES: u64 = 1 << 20;
 /// The record of a put, and its location. It shares no memory with other records.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SegmentRecord {
-    /// The key.
+    /// The key that the record puts.
     pub key: Bytes,
     /// Pointer to the record.
     pub at: ValueRef,

@@ -24,6 +24,15 @@ pub struct IntactLog {
     pub is_corrupt: bool,
 }
 
+/// The key of a value record that follows the intact part of a log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LaterKey {
+    /// Raft log index of the entry that contains the record.
+    pub log_index: u64,
+    /// The key that the record puts or deletes.
+    pub key: Bytes,
+}
+
 impl IntactLog {
     /// Finds the intact part of the log in `dir`, without changing anything; `None` if there is no segment.
     ///
@@ -52,14 +61,15 @@ impl IntactLog {
 
     /// Returns log index and key of the value records after the intact part, up to the first frame that
     /// cannot be read. Errors: `Io`. Blocking.
-    pub fn later_keys(&self, fs: &dyn Fs, dir: &Path) -> Result<Vec<(u64, Bytes)>, Error> {
+    pub fn later_keys(&self, fs: &dyn Fs, dir: &Path) -> Result<Vec<LaterKey>, Error> {
         let path = segment_path(dir, self.segment);
         let file = fs.open(&path).map_err(Error::io("open", &path))?;
         let len = file.len().map_err(Error::io("read", &path))?;
         let header = file
             .read_vec_at(SEGMENT_HEADER_LEN.min(len) as usize, 0)
             .map_err(Error::io("read", &path))?;
-        let (mut reader, mut at) = (FrameReader::new(file, self.segment, len), self.end);
+        let mut reader = FrameReader::new(file, self.segment, len);
+        let mut at = self.end;
         let mut keys = Vec::new();
         while at < len
             && let Ok(header) = SegmentHeader::decode(&header, self.segment)
@@ -68,9 +78,10 @@ impl IntactLog {
         {
             for frame in frames {
                 let records = frame.command.records.iter();
-                keys.extend(
-                    records.map(|record| (frame.header.log_id.index, Bytes::copy_from_slice(&record.key))),
-                );
+                keys.extend(records.map(|record| LaterKey {
+                    log_index: frame.header.log_id.index,
+                    key: Bytes::copy_from_slice(&record.key),
+                }));
             }
             at = group.end();
         }

@@ -11,7 +11,7 @@ use crate::log::hard_state::HardState;
 use crate::log::log_id_list::LogIdList;
 use crate::log::log_state::LogState;
 use crate::log::segment_content::{SegmentContent, SegmentInfo};
-use crate::log::segment_ranges::{SegmentRange, SegmentRanges};
+use crate::log::segment_ranges::{IndexGap, SegmentRange, SegmentRanges};
 use crate::recover::recovery_case::RecoveryCase;
 
 /// The log up to some segment.
@@ -243,7 +243,7 @@ impl LogBuilder {
 
     /// Checks that the entries have no gap, and end with the last log id of the hard state.
     fn check_entries(&self) -> Result<(), DecodeError> {
-        if let Some((expected, got)) = self.entries.gap() {
+        if let Some(IndexGap { expected, got }) = self.entries.gap() {
             return Err(DecodeError::Mismatch {
                 field: "log index",
                 expected,

@@ -66,7 +66,7 @@ use crate::recover::recovery_case::RecoveryCase;
 use log_builder::LogBuilder;
 use newest_segment::NewestSegment;
 
-pub use intact_log::IntactLog;
+pub use intact_log::{IntactLog, LaterKey};
 pub use newest_segment::TruncatedTail;
 pub(crate) use newest_segment::used_len;
 
@@ -91,7 +91,6 @@ pub struct RecoveryReport {
     pub committed: Option<LogId>,
 }
 
-/// A recovered log.
 pub(crate) struct RecoveredLog {
     pub(crate) state: LogState,
     /// The active segment, open for writing.

@@ -20,7 +20,7 @@ pub(super) const CHUNK_LEN: u64 = 1 << 20;
 /// The unfinished write at the end of the log that recovery removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TruncatedTail {
-    /// The segment.
+    /// The segment that was truncated: the newest one.
     pub segment: SegmentId,
     /// Length of the segment after the truncation, in bytes.
     pub offset: u64,
@@ -258,7 +258,9 @@ impl NewestSegmentScan<'_> {
     /// Reads group after group and applies the frames, up to the end of the valid part.
     fn groups(&mut self) -> Result<ValidEnd, Error> {
         let mut reader = FrameReader::new(self.file.clone(), self.id, self.len);
-        let (mut offset, mut last_write, mut last_entries) = (SEGMENT_HEADER_LEN, 0, None);
+        let mut offset = SEGMENT_HEADER_LEN;
+        let mut last_write = 0;
+        let mut last_entries = None;
         while offset < self.len {
             let end_with = |case| ValidEnd {
                 offset,

@@ -44,6 +44,21 @@ impl Part {
     }
 }
 
+/// A frame that was added to a group.
+pub(crate) struct PushedFrame {
+    pub(crate) header: FrameHeader,
+    /// Offset of the frame, in bytes from the segment start.
+    pub(crate) offset: u64,
+}
+
+/// A complete group, ready for one vectored write.
+pub(crate) struct EncodedGroup<'a> {
+    /// The bytes to write at the offset of the group.
+    pub(crate) slices: Vec<IoSlice<'a>>,
+    /// End of the group, in bytes from the segment start.
+    pub(crate) end: u64,
+}
+
 impl GroupBuilder {
     /// Starts a group at `offset`. The segment must be durable up to there.
     pub(crate) fn new(segment: SegmentId, salt: u32, offset: u64) -> GroupBuilder {
@@ -70,8 +85,8 @@ impl GroupBuilder {
         self.buffer.reserve(copied.sum::<usize>() + CONTROL_BYTES);
     }
 
-    /// Adds an entry; returns the frame's header and offset.
-    pub(crate) fn push_entry(&mut self, entry: &Entry) -> (FrameHeader, u64) {
+    /// Adds the frame of an entry.
+    pub(crate) fn push_entry(&mut self, entry: &Entry) -> PushedFrame {
         let body = entry.body();
         let body_len = u32::try_from(body.len()).expect("append limits the length of an entry");
         let header = FrameHeader {
@@ -91,7 +106,7 @@ impl GroupBuilder {
             self.end += body.len() as u64;
             self.parts.push(Part::Shared(body));
         }
-        (header, offset)
+        PushedFrame { header, offset }
     }
 
     /// Adds a frame without a body; returns its offset.
@@ -126,8 +141,8 @@ impl GroupBuilder {
         self.frames == 0
     }
 
-    /// Completes the group; returns the bytes to write at the group's offset, and the offset of its end.
-    pub(crate) fn finish(&mut self) -> (Vec<IoSlice<'_>>, u64) {
+    /// Completes the group: adds the trailer, and encodes the header.
+    pub(crate) fn finish(&mut self) -> EncodedGroup<'_> {
         self.push_bytes(&GROUP_TRAILER);
         let mut zero_sectors = ZeroSectors::from(self.offset);
         self.parts
@@ -152,6 +167,9 @@ impl GroupBuilder {
             .collect();
         let total: u64 = slices.iter().map(|slice| slice.len() as u64).sum();
         assert_eq!(total, header.len, "group length");
-        (slices, header.end())
+        EncodedGroup {
+            slices,
+            end: header.end(),
+        }
     }
 }

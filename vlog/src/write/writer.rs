@@ -14,7 +14,7 @@ use crate::log::log_state::Poison;
 use crate::log::segment_content::SegmentContent;
 use crate::log::segment_files::{Action, OffsetTable, create_segment};
 use crate::options::Options;
-use crate::write::group_builder::GroupBuilder;
+use crate::write::group_builder::{EncodedGroup, GroupBuilder, PushedFrame};
 use crate::write::preparation::{self, Preparation};
 use crate::write::space_wait::SpaceWait;
 use crate::write::write_queue::{LogWrite, Submission, run_callbacks};
@@ -177,7 +177,7 @@ impl Writer {
             // Only barriers: everything before them is already durable.
             return Ok(());
         }
-        let (slices, end) = builder.finish();
+        let EncodedGroup { slices, end } = builder.finish();
         let entries = frames.iter().filter(|frame| frame.header.kind.is_entry()).count();
         self.preparation.record_group(entries as u64, end - self.end);
         self.write_slices(slices, end)
@@ -328,7 +328,7 @@ fn encode_group(group: &[Submission], builder: &mut GroupBuilder) -> Vec<Written
     builder.reserve(entries.clone());
     let mut frames = Vec::with_capacity(entries.count() + group.len());
     for Submission { seq, write, .. } in group {
-        let mut add = |(header, offset), record_count| {
+        let mut add = |PushedFrame { header, offset }, record_count| {
             frames.push(WrittenFrame {
                 seq: *seq,
                 header,
@@ -342,7 +342,7 @@ fn encode_group(group: &[Submission], builder: &mut GroupBuilder) -> Vec<Written
             }
         } else if let Some(header) = write.control_frame() {
             let offset = builder.push_control(&header);
-            add((header, offset), 0);
+            add(PushedFrame { header, offset }, 0);
         }
     }
     frames

@@ -149,7 +149,7 @@ fn write_read_reopen_on_real_files() {
 }
 
 #[test]
-fn entry_metas_limits_the_memory_of_its_result() {
+fn entries_without_values_limits_the_memory_of_its_result() {
     // From the cache, and from the disk.
     for cache_bytes in [64 << 20, 0] {
         let value = |index: u64| vec![index as u8; 3 << 19];
@@ -166,7 +166,8 @@ fn entry_metas_limits_the_memory_of_its_result() {
             8,
             "no value is inline"
         );
-        let (mut counts, mut next) = (Vec::new(), 1);
+        let mut counts = Vec::new();
+        let mut next = 1;
         while next < 9 {
             let metas = log.entries_without_values(next..9, u32::MAX).unwrap();
             for (meta, index) in metas.iter().zip(next..) {
@@ -184,7 +185,7 @@ fn entry_metas_limits_the_memory_of_its_result() {
 }
 
 #[test]
-fn entry_metas_counts_the_memory_of_requests() {
+fn entries_without_values_counts_the_memory_of_requests() {
     let (log, mut writer, _) = Log::open(
         Arc::new(CrashFs::new()),
         Path::new("/data/log"),

@@ -55,7 +55,8 @@ fn readers_and_writer_run_concurrently() {
     std::thread::scope(|scope| {
         let running = scope.spawn(|| writer.run(|_, _| ()));
         for reader in 0..3 {
-            let (log, finished) = (log.clone(), &finished);
+            let log = log.clone();
+            let finished = &finished;
             scope.spawn(move || {
                 let mut start = reader * 31;
                 while !finished.load(Ordering::Acquire) {

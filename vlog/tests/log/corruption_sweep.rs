@@ -119,7 +119,8 @@ fn put_again(index: u64) -> Payload {
 }
 
 fn subject() -> Subject {
-    let (fs, dir) = (CrashFs::new(), PathBuf::from("/log"));
+    let fs = CrashFs::new();
+    let dir = PathBuf::from("/log");
     let mut subject = Subject {
         fs: fs.clone(),
         dir: dir.clone(),

@@ -55,7 +55,8 @@ impl EtcdDriver {
             Members::Leader => vec![find_leader(endpoints).await?],
             Members::All => (0..endpoints.len()).collect(),
         };
-        let (mut drivers, revisions) = (Vec::new(), in_txn.then(Revisions::default));
+        let mut drivers = Vec::new();
+        let revisions = in_txn.then(Revisions::default);
         for _ in 0..args.connections {
             let mut stubs = Vec::new();
             for endpoint in endpoints {

@@ -23,7 +23,6 @@ use crate::{
     runner::settings::Settings,
 };
 
-/// The result of a run.
 #[derive(Debug)]
 pub(crate) struct RunResult {
     pub(crate) samples: Samples,
@@ -130,8 +129,9 @@ impl Lines {
     }
 
     fn time_series(&mut self, series: Series, timeline: &Timeline) {
-        for (ms, average) in timeline.averages(series) {
-            self.put(&series.to_string(), &ms.to_string(), format!("{average:?}"));
+        for average in timeline.averages(series) {
+            let latency = format!("{:?}", average.latency_us);
+            self.put(&series.to_string(), &average.start_ms.to_string(), latency);
         }
     }
 
@@ -206,11 +206,11 @@ pub(crate) struct Json<'r> {
     errors: BTreeMap<String, u64>,
     /// Writes among them that may or may not have taken effect.
     unknown: u64,
-    /// Bytes of keys and values.
+    /// Bytes of keys and values in the acknowledged writes.
     bytes_put: u64,
     /// The same with those of the warm-up, which all other fields exclude.
     bytes_put_with_warmup: u64,
-    /// Bytes of values.
+    /// Bytes of values that were read.
     bytes_read: u64,
     /// By name of the series, such as `READ`, `READ-FAILED`, `Intended-READ`.
     operations: BTreeMap<String, Operations>,
@@ -245,7 +245,11 @@ impl Json<'_> {
             count: latencies.count(),
             latency_us: latencies.summary(),
             returns: BTreeMap::new(),
-            timeseries: total.timeline.averages(series).collect(),
+            timeseries: total
+                .timeline
+                .averages(series)
+                .map(|average| (average.start_ms, average.latency_us))
+                .collect(),
         };
         let mut operations: BTreeMap<String, Operations> = total
             .latencies

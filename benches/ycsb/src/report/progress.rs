@@ -23,7 +23,7 @@ pub(crate) struct Second {
     pub(crate) failed: u64,
 }
 
-/// Settings of the status line.
+/// Settings of the line that reports the progress of a run on stderr.
 #[derive(Debug, Clone)]
 pub(crate) struct StatusLine {
     pub(crate) label: String,
@@ -80,7 +80,8 @@ async fn sample(
     let began = Instant::now();
     let mut ticks = tokio::time::interval_at((began + Duration::from_secs(1)).into(), Duration::from_secs(1));
     let mut samples = Samples::default();
-    let (mut last, mut shown) = (began, began);
+    let mut last = began;
+    let mut shown = began;
     let mut unshown = Measurements::default();
     loop {
         let done = tokio::select! {

@@ -38,6 +38,14 @@ struct Point {
     latency_us: u64,
 }
 
+/// The average latency of the operations that ended in one window.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct WindowAverage {
+    /// Start of the window, in milliseconds since the start of the measurement.
+    pub(crate) start_ms: u64,
+    pub(crate) latency_us: f64,
+}
+
 /// Latencies by the time at which their operations ended. The default records nothing.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Timeline {
@@ -88,10 +96,13 @@ impl Timeline {
         }
     }
 
-    /// Returns the start (ms) and the average latency (us) of each window that has operations.
-    pub(crate) fn averages(&self, series: Series) -> impl Iterator<Item = (u64, f64)> {
+    /// Returns the average of each window that has operations, oldest first.
+    pub(crate) fn averages(&self, series: Series) -> impl Iterator<Item = WindowAverage> {
         let windows = self.windows.range((series, 0)..=(series, u64::MAX));
-        windows.map(|((_, ms), window)| (*ms, window.sum_us as f64 / window.count as f64))
+        windows.map(|((_, ms), window)| WindowAverage {
+            start_ms: *ms,
+            latency_us: window.sum_us as f64 / window.count as f64,
+        })
     }
 
     /// Returns a line for each operation, ordered by series and by its end.
@@ -126,7 +137,8 @@ mod tests {
     const READ: Series = Series::plain(Section::Read);
 
     fn merged(resolution: Resolution) -> Timeline {
-        let (start, mut total) = (Instant::now(), Timeline::default());
+        let start = Instant::now();
+        let mut total = Timeline::default();
         for (ended_ms, latency_us) in [(250, 7), (1, 10), (99, 15)] {
             let mut shard = Timeline::new(start, Some(resolution));
             shard.record(
@@ -142,7 +154,9 @@ mod tests {
     #[test]
     fn windows_average_all_shards() {
         let timeline = merged(Resolution::Window(100));
-        assert_eq!(Vec::from_iter(timeline.averages(READ)), [(0, 12.5), (200, 7.0)]);
+        let averages = timeline.averages(READ);
+        let averages = averages.map(|average| (average.start_ms, average.latency_us));
+        assert_eq!(Vec::from_iter(averages), [(0, 12.5), (200, 7.0)]);
     }
 
     #[test]

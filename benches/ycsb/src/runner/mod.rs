@@ -136,7 +136,8 @@ impl Runner<'_> {
             })
             .collect();
 
-        let (mut warmup_bytes_put, mut warmup_failed) = (0, 0);
+        let mut warmup_bytes_put = 0;
+        let mut warmup_failed = 0;
         if !settings.warmup.is_zero() {
             let recorder = Arc::new(Recorder::new(clients.len(), Timeline::default()));
             let start = Instant::now();
@@ -184,7 +185,8 @@ impl Runner<'_> {
             client.clean_up(&recorder);
         }
         let samples = sampler.finish().await.context("the sampler panicked")?;
-        let (bytes_put, ops) = (samples.total.bytes_put, samples.total.ops);
+        let bytes_put = samples.total.bytes_put;
+        let ops = samples.total.ops;
         let processes = self.args.pids.iter().zip(before.into_iter().zip(after));
         let processes = processes
             .map(|(pid, (before, after))| ProcessReport::between(*pid, before, after, bytes_put, ops))

@@ -73,13 +73,13 @@ impl Settings {
         let max_seconds = p.fraction("maxexecutiontime", 0.0..=1e8)?.unwrap_or(0.0);
         let built_in = BUILT_IN
             .iter()
-            .find(|(letter, ..)| args.workload.as_deref() == Some(*letter));
-        if let Some((_, file, text)) = built_in {
+            .find(|built_in| args.workload.as_deref() == Some(built_in.letter));
+        if let Some(built_in) = built_in {
             // The user does not see the count of a built-in workload, so it must not end a timed run.
             if max_seconds > 0.0 {
                 p.set_default("operationcount", "0", Origin::Option("--workload"));
             }
-            p.set_defaults(file, text)?;
+            p.set_defaults(built_in.file, built_in.text)?;
         }
         let mut notes = Vec::new();
         let workload = Workload::from(&mut p, &mut notes)?;

@@ -68,7 +68,8 @@ fn bounds(p: &mut Properties) -> Result<(u64, u64), BenchError> {
 fn parse_histogram(text: &str) -> Option<Lengths> {
     let mut lines = text.trim().lines();
     let block: u64 = lines.next()?.strip_prefix("BlockSize")?.trim().parse().ok()?;
-    let (mut lengths, mut counts) = (Vec::new(), Vec::<u64>::new());
+    let mut lengths = Vec::new();
+    let mut counts = Vec::<u64>::new();
     for line in lines {
         let (bucket, count) = line.split_once(char::is_whitespace)?;
         let blocks = u64::from(bucket.parse::<u32>().ok()?) + 1;

@@ -38,7 +38,9 @@ fn zeta(n: u64) -> f64 {
         return sum_of_powers(n);
     }
     let theta = ZIPFIAN_CONSTANT;
-    let (m, n, sum) = (ZETA_TERMS as f64, n as f64, *FIRST_TERMS);
+    let m = ZETA_TERMS as f64;
+    let n = n as f64;
+    let sum = *FIRST_TERMS;
     let integral = (n.powf(1.0 - theta) - m.powf(1.0 - theta)) / (1.0 - theta);
     let ends = (n.powf(-theta) - m.powf(-theta)) / 2.0;
     let slopes = theta * (m.powf(-theta - 1.0) - n.powf(-theta - 1.0)) / 12.0;
@@ -64,7 +66,7 @@ impl Zipfian {
         Zipfian { ranks, zeta, eta }
     }
 
-    /// Draws a rank.
+    /// Draws a rank; 0 is the most popular one.
     pub(crate) fn draw(&self, random: &mut impl Rng) -> u64 {
         let uniform: f64 = random.random();
         let scaled = uniform * self.zeta;
@@ -270,7 +272,6 @@ impl Lengths {
         }
     }
 
-    /// Chooses a length.
     pub(crate) fn choose(&self, random: &mut impl Rng) -> u64 {
         match self {
             Lengths::Constant(length) => *length,

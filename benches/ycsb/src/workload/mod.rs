@@ -21,14 +21,48 @@ const COUNT_MAX: u64 = 1 << 48;
 /// Largest value that a store can be configured to accept.
 const RECORD_BYTES_MAX: u64 = 64 << 20;
 
-/// The workloads that come with YCSB: letter, name of the file, contents.
-pub(crate) const BUILT_IN: [(&str, &str, &str); 6] = [
-    ("a", "workloada", include_str!("../../workloads/workloada")),
-    ("b", "workloadb", include_str!("../../workloads/workloadb")),
-    ("c", "workloadc", include_str!("../../workloads/workloadc")),
-    ("d", "workloadd", include_str!("../../workloads/workloadd")),
-    ("e", "workloade", include_str!("../../workloads/workloade")),
-    ("f", "workloadf", include_str!("../../workloads/workloadf")),
+/// A workload file of YCSB that is compiled into the program.
+pub(crate) struct BuiltInWorkload {
+    /// The value of `--workload` that selects it.
+    pub(crate) letter: &'static str,
+    /// Name of the file in YCSB, without a folder.
+    pub(crate) file: &'static str,
+    /// Contents of the file, in the format of Java properties.
+    pub(crate) text: &'static str,
+}
+
+/// The workloads that come with YCSB.
+pub(crate) const BUILT_IN: [BuiltInWorkload; 6] = [
+    BuiltInWorkload {
+        letter: "a",
+        file: "workloada",
+        text: include_str!("../../workloads/workloada"),
+    },
+    BuiltInWorkload {
+        letter: "b",
+        file: "workloadb",
+        text: include_str!("../../workloads/workloadb"),
+    },
+    BuiltInWorkload {
+        letter: "c",
+        file: "workloadc",
+        text: include_str!("../../workloads/workloadc"),
+    },
+    BuiltInWorkload {
+        letter: "d",
+        file: "workloadd",
+        text: include_str!("../../workloads/workloadd"),
+    },
+    BuiltInWorkload {
+        letter: "e",
+        file: "workloade",
+        text: include_str!("../../workloads/workloade"),
+    },
+    BuiltInWorkload {
+        letter: "f",
+        file: "workloadf",
+        text: include_str!("../../workloads/workloadf"),
+    },
 ];
 
 /// Retries of failed inserts in the load phase.
@@ -64,7 +98,7 @@ pub(crate) struct Workload {
 impl Workload {
     /// Reads the properties of the core workload; notes about those without effect go to `notes`.
     ///
-    /// Errors: `Usage` for a value that is none, is not supported, or does not go with another one.
+    /// Errors: `Usage` for a value that is invalid, is not supported, or conflicts with another one.
     pub(crate) fn from(p: &mut Properties, notes: &mut Vec<String>) -> Result<Workload, BenchError> {
         check_class(p)?;
         if p.whole("batch.size", 0..=COUNT_MAX)?.is_some_and(|size| size > 1) {
@@ -295,7 +329,8 @@ mod tests {
             ("e", [0.0, 0.0, 0.05, 0.95, 0.0], Distribution::Zipfian),
             ("f", [0.5, 0.0, 0.0, 0.0, 0.5], Distribution::Zipfian),
         ];
-        for ((letter, file, text), (name, shares, requests)) in BUILT_IN.into_iter().zip(expected) {
+        for (built_in, (name, shares, requests)) in BUILT_IN.into_iter().zip(expected) {
+            let BuiltInWorkload { letter, file, text } = built_in;
             assert_eq!((letter, file), (name, format!("workload{name}").as_str()));
             let mut properties = Properties::default();
             properties.set_all(file, text).unwrap();

@@ -77,7 +77,7 @@ impl Properties {
 
     /// Sets the properties of a file with the contents `text`; `file` is its name in errors.
     ///
-    /// Errors: `Usage` for an escape that is no character, with file and line.
+    /// Errors: `Usage` for an invalid escape, with file and line.
     pub(crate) fn set_all(&mut self, file: &str, text: &str) -> Result<(), BenchError> {
         for Line { number, text } in logical_lines(text) {
             let origin = Origin::File {
@@ -123,7 +123,7 @@ impl Properties {
 
     /// A whole number.
     ///
-    /// Errors: `Usage` when the value is none, or outside of `range`.
+    /// Errors: `Usage` if the value is not such a number, or is outside of `range`.
     pub(crate) fn whole(
         &mut self,
         name: &str,
@@ -138,7 +138,7 @@ impl Properties {
 
     /// A number with a fraction.
     ///
-    /// Errors: `Usage` when the value is none, or outside of `range`.
+    /// Errors: `Usage` if the value is not such a number, or is outside of `range`.
     pub(crate) fn fraction(
         &mut self,
         name: &str,
@@ -256,7 +256,7 @@ fn split(line: &str) -> (&str, &str) {
     (name, value.trim_start_matches(is_blank))
 }
 
-/// Resolves backslash escapes; the error is the escape that is none.
+/// Resolves backslash escapes. The error is the invalid escape.
 fn unescape(text: &str) -> Result<String, String> {
     let mut plain = String::with_capacity(text.len());
     let mut rest = text.chars();

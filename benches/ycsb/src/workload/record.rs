@@ -64,7 +64,6 @@ impl Records {
         Records { layout, values }
     }
 
-    /// The layout.
     pub(crate) fn layout(&self) -> &Layout {
         &self.layout
     }

@@ -53,12 +53,13 @@ struct ConnectionRow {
     watches: u64,
 }
 
-/// Runs the command.
+/// Measures the load of the connections of all members, and prints them.
 pub async fn run(context: &Context, _: ClientsArgs) -> Result<(), CliError> {
     let client = &context.client;
     let (members, routes) = members(context, client).await?;
     let measured = join_all(routes.into_iter().map(|member| measure(client, member)));
-    let (mut rows, mut failure) = (Vec::new(), None);
+    let mut rows = Vec::new();
+    let mut failure = None;
     for (member, measured) in members.iter().zip(measured.await) {
         match measured {
             Ok((before, after)) => rows.extend(rows_of(&before, after, &members)),

@@ -103,7 +103,8 @@ async fn check_member(
     if health.healthy
         && let Err(error) = status.and_then(|(header, status)| member.check(&header, &status.name))
     {
-        (health.healthy, health.error) = (false, Some(cause(&error)));
+        health.healthy = false;
+        health.error = Some(cause(&error));
     }
     Ok(health)
 }
@@ -119,7 +120,8 @@ async fn check(
     }
     let start = Instant::now();
     let read = client.check_linearizable_read(&endpoint, KEY).await;
-    let (took_ms, has_read) = (millis(start.elapsed()), read.is_ok());
+    let took_ms = millis(start.elapsed());
+    let has_read = read.is_ok();
     let status = match read.map_err(|error| (error.reason(), error)) {
         Ok(_) | Err((Some(Reason::PermissionDenied), _)) => client.service_status(&endpoint).await,
         Err((Some(Reason::UserRequired), _)) => {
@@ -150,7 +152,8 @@ async fn check(
 }
 
 async fn check_service(context: &Context, endpoint: String) -> EndpointHealth {
-    let (start, timeout) = (Instant::now(), context.time_left(context.timeout));
+    let start = Instant::now();
+    let timeout = context.time_left(context.timeout);
     let asked = tokio::time::timeout(timeout, service_error(context, &endpoint)).await;
     let error = asked.unwrap_or_else(|_| Some("no response from the health service".to_owned()));
     EndpointHealth {

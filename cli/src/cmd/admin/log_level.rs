@@ -27,7 +27,7 @@ pub struct LogLevelArgs {
     scope: Scope,
 }
 
-/// Runs the command.
+/// Shows or changes the log level of each endpoint.
 pub async fn run(context: &Context, args: LogLevelArgs) -> Result<(), CliError> {
     let level = args.level.unwrap_or_default();
     let set = async |client: &Client, endpoint: &str| {

@@ -247,10 +247,8 @@ async fn add(context: &Context, args: AddArgs) -> Result<(), CliError> {
 async fn update(context: &Context, args: UpdateArgs) -> Result<(), CliError> {
     let (_, members) = context.client.member_list().await?;
     let member = MemberRef::Id(find(&members, &args.member)?.id);
-    let (peer, client) = (
-        args.peer_addr.unwrap_or_default(),
-        args.client_addr.unwrap_or_default(),
-    );
+    let peer = args.peer_addr.unwrap_or_default();
+    let client = args.client_addr.unwrap_or_default();
     let updated = context.client.member_update(&member, &peer, &client).await?;
     match context.plain_format() {
         format @ (Format::Json | Format::Jsonl) => print_json(format, &MemberJson::from(&updated)),

@@ -64,11 +64,13 @@ async fn wait(
 ) -> Result<Outcome, ClientError> {
     context.progress.set("the scrub continues");
     bar.inc_length(client.status(endpoint).await?.1.disk_bytes);
-    let (mut shown, mut ended) = (0, None);
+    let mut shown = 0;
+    let mut ended = None;
     let (scrub, corrupt) = loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let (_, status) = client.status(endpoint).await?;
-        let (scrub, corrupt) = (status.scrub.unwrap_or_default(), status.corrupt_files);
+        let scrub = status.scrub.unwrap_or_default();
+        let corrupt = status.corrupt_files;
         bar.set_position(bar.position().saturating_sub(shown) + scrub.verified_bytes);
         shown = scrub.verified_bytes;
         if scrub.requested < number {
@@ -81,7 +83,8 @@ async fn wait(
             }
         }
     };
-    let (found, bytes) = (scrub.last_corrupt_files, format_bytes(scrub.verified_bytes));
+    let found = scrub.last_corrupt_files;
+    let bytes = format_bytes(scrub.verified_bytes);
     let (outcome, exit, text) = if !corrupt.is_empty() {
         let files = Vec::from_iter(corrupt.iter().map(corruption));
         ("corrupt", Some(Exit::Corruption), files.join("\n"))

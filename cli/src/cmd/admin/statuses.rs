@@ -3,16 +3,16 @@
 use std::time::SystemTime;
 
 use futures::future::join_all;
-use nezha_api::v1::{Member, ResponseHeader, StatusResponse};
+use nezha_api::v1::Member;
 use nezha_client::{Client, ClientError, FailureKind, strip_scheme};
 use nezha_status::replicas::Addressee;
-use nezha_status::{ClockOffset, EndpointStatus, NoStatus, Report};
+use nezha_status::{ClockOffset, EndpointStatus, MemberResponse, NoStatus, Report};
 
 use super::members::{MEMBER_TIMEOUT, MemberList, has_failure};
 use crate::context::Context;
 use crate::error::{CliError, cause, check_access};
 
-type StatusResult = Result<(ResponseHeader, StatusResponse, ClockOffset), ClientError>;
+type StatusResult = Result<MemberResponse, ClientError>;
 
 /// Requests the status of --endpoints and of all other members that they know, and returns the verdict.
 pub async fn fetch_report(context: &Context) -> Result<Report, CliError> {
@@ -28,7 +28,7 @@ pub async fn fetch_report(context: &Context) -> Result<Report, CliError> {
         list = MemberList::fetch(&client, &context.endpoints).await;
     }
     let list = list.unwrap_or_default();
-    let responded = Vec::from_iter(results.iter().flatten().map(|(header, ..)| header.node_id));
+    let responded = Vec::from_iter(results.iter().flatten().map(|response| response.header.node_id));
     let others = list.started().filter(|member| !responded.contains(&member.id));
     let mut others = join_all(others.map(|member| fetch_member(&client, &list, member))).await;
     let mut statuses = Vec::new();
@@ -49,14 +49,18 @@ async fn fetch(client: &Client, endpoint: &str) -> StatusResult {
     let sent = SystemTime::now();
     let (header, status) = client.service_status(endpoint).await?;
     let clock = ClockOffset::new(sent, status.clock_ms, SystemTime::now());
-    Ok((header, status, clock))
+    Ok(MemberResponse {
+        header,
+        status,
+        clock,
+    })
 }
 
 async fn fetch_member(client: &Client, list: &MemberList, member: &Member) -> EndpointStatus {
     let call = async |route: &Addressee| {
-        let (header, status, clock) = fetch(&route.client(client), &route.endpoint).await?;
-        route.check(&header, &status.name)?;
-        Ok((header, status, clock))
+        let response = fetch(&route.client(client), &route.endpoint).await?;
+        route.check(&response.header, &response.status.name)?;
+        Ok(response)
     };
     let (route, result) = list.reach(member, call).await;
     EndpointStatus {

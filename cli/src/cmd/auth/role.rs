@@ -125,14 +125,15 @@ pub async fn run(context: &Context, command: RoleCommand) -> Result<(), CliError
 }
 
 fn show_permissions(context: &Context, permissions: &[Permission]) -> Result<(), CliError> {
-    let (format, encoding) = (context.table_format(), context.encoding);
+    let format = context.table_format();
+    let encoding = context.encoding;
     let access = |granted: &Permission| granted.perm_type().as_str_name().to_lowercase();
     if matches!(format, Format::Json | Format::Jsonl) {
         let items = permissions.iter().map(|granted| {
             let (key, end) = (encoding.json(&granted.key), encoding.json(&granted.range_end));
             json!({
-                "access": access(granted), "key": key.0, "key_encoding": key.1,
-                "range_end": end.0, "range_end_encoding": end.1,
+                "access": access(granted), "key": key.text, "key_encoding": key.encoding,
+                "range_end": end.text, "range_end_encoding": end.encoding,
             })
         });
         return print_json_list(format, &Vec::from_iter(items));

@@ -71,7 +71,8 @@ impl Jumps {
 
     /// Records that the log file that ends at `index` is complete.
     pub fn commit(&mut self, index: u64) {
-        (self.recorded, self.is_pending) = (self.up_to(index), false);
+        self.recorded = self.up_to(index);
+        self.is_pending = false;
     }
 }
 

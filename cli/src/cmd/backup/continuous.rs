@@ -69,7 +69,8 @@ pub struct RunArgs {
 pub async fn run(context: &Context, args: &RunArgs) -> Result<(), CliError> {
     // The first process of a container ignores signals without a handler.
     let mut terminate = listen(SignalKind::terminate()).map_err(CliError::io("listen for signals"))?;
-    let (mut source, mut lock) = (BackupSource::new(context)?, TargetLock::new(args.target.clone()));
+    let mut source = BackupSource::new(context)?;
+    let mut lock = TargetLock::new(args.target.clone());
     let attempts = async {
         loop {
             let ended = run_with_lock(context, args, &mut source, &mut lock).await;
@@ -144,7 +145,8 @@ async fn write_chains(
     let last = catalog
         .last_log_header()
         .filter(|last| last.end.cluster_id == cluster_id);
-    let (mut continued, running) = (last.cloned(), (catalog.running_ms(), Instant::now()));
+    let mut continued = last.cloned();
+    let running = (catalog.running_ms(), Instant::now());
     drop(catalog);
     loop {
         let (event, header) = match continued.take() {
@@ -224,7 +226,7 @@ struct ListedFiles {
     bytes: u64,
 }
 
-/// The state that both loops share.
+/// The state that the three loops share.
 struct Chain<'a> {
     context: &'a Context,
     args: &'a RunArgs,
@@ -254,10 +256,15 @@ impl Chain<'_> {
 
     /// Returns when no member has the next log entry.
     async fn write_log(&self, source: &mut BackupSource) -> Result<(), CliError> {
-        let (mut due, mut contact_at, mut misses) = (Instant::now(), Instant::now(), 0);
+        let mut due = Instant::now();
+        let mut contact_at = Instant::now();
+        let mut misses = 0;
         while misses < MISSES_MAX {
             match self.poll_log(source, &mut due).await {
-                Ok(has_log) => (misses, contact_at) = (if has_log { 0 } else { misses + 1 }, Instant::now()),
+                Ok(has_log) => {
+                    misses = if has_log { 0 } else { misses + 1 };
+                    contact_at = Instant::now();
+                }
                 Err(error @ CliError::Client(_)) if contact_at.elapsed() > CONTACT_TIMEOUT => {
                     return Err(error);
                 }
@@ -277,7 +284,8 @@ impl Chain<'_> {
 
     /// Writes a log file if one is due, or waits. Returns whether a member has the next log entry.
     async fn poll_log(&self, source: &mut BackupSource, due: &mut Instant) -> Result<bool, CliError> {
-        let (asked_at, after) = (Instant::now(), self.end.get());
+        let asked_at = Instant::now();
+        let after = self.end.get();
         // Before the position, which then includes the hashed state.
         let last_hash = self.last_hash.borrow().clone();
         let mut from = source
@@ -311,8 +319,10 @@ impl Chain<'_> {
     }
 
     async fn copy_log(&self, from: &Candidate, last_hash: Option<IndexHash>) -> Result<(), CliError> {
-        let (member, after) = (&from.member, self.end.get().index);
-        let (started, bytes) = (Instant::now(), from.log_bytes.unwrap_or(0));
+        let member = &from.member;
+        let after = self.end.get().index;
+        let started = Instant::now();
+        let bytes = from.log_bytes.unwrap_or(0);
         let header = Header {
             chain: self.name.clone(),
             after: Some(after),
@@ -417,7 +427,8 @@ impl Chain<'_> {
                 }
             }
         }
-        let (_copying, covered_bytes) = (self.copying_snapshot.lock().await, self.log_bytes.get());
+        let _copying = self.copying_snapshot.lock().await;
+        let covered_bytes = self.log_bytes.get();
         let transfer = Download::start(source).await?;
         transfer
             .member

@@ -44,7 +44,8 @@ impl Period {
 fn periods(catalog: &Catalog) -> Vec<Period> {
     let mut spans = catalog.spans();
     spans.sort_by_cached_key(|span| catalog.order(&span.snapshots[0].header));
-    let (mut periods, mut listed_until) = (Vec::new(), None::<&LogPosition>);
+    let mut periods = Vec::new();
+    let mut listed_until: Option<&LogPosition> = None;
     let covers = |before: &LogPosition, position: &LogPosition| {
         before.cluster_id == position.cluster_id && before.index >= position.index
     };
@@ -93,7 +94,8 @@ pub async fn list(context: &Context, target: &Target) -> Result<(), CliError> {
     catalog
         .bad_files()
         .for_each(|error| nezha_support::errln!("warning: {error}"));
-    let (periods, format) = (periods(&catalog), context.table_format());
+    let periods = periods(&catalog);
+    let format = context.table_format();
     if matches!(format, Format::Json | Format::Jsonl) {
         return print_json_list(format, &periods);
     }
@@ -112,9 +114,11 @@ pub async fn list(context: &Context, target: &Target) -> Result<(), CliError> {
 /// Reads all files, and prints each problem.
 pub async fn verify(context: &Context, target: &Target) -> Result<(), CliError> {
     let catalog = Catalog::read(target).await?;
-    let (mut problems, files) = (catalog.missing_files(), catalog.files());
+    let mut problems = catalog.missing_files();
+    let files = catalog.files();
     problems.extend(catalog.bad_files());
-    let (mut count, mut bytes) = (0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
     let mut progress = ByteProgress::new(context, "verifying", files.iter().map(|file| file.bytes).sum());
     let mut items = target.read(files.to_vec());
     for file in files {
@@ -126,7 +130,8 @@ pub async fn verify(context: &Context, target: &Target) -> Result<(), CliError> 
             {
                 Ok(Item::Data { offset, .. }) => progress.set(bytes + offset),
                 Ok(Item::End { .. }) => {
-                    (count, bytes) = (count + 1, bytes + file.bytes);
+                    count += 1;
+                    bytes += file.bytes;
                     break;
                 }
                 Err(error) if error.is_deleted() => break,

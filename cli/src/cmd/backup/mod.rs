@@ -81,7 +81,9 @@ async fn adopt(context: &Context, target: &Target) -> Result<(), CliError> {
     // The backup may run as another user, and has to read the record, which is no secret.
     rustix::process::umask(Mode::WGRP | Mode::WOTH);
     let previous = target.adopt(position.cluster_id).await?.map(cluster_id);
-    let (id, revision, keys) = (cluster_id(position.cluster_id), position.revision, position.keys);
+    let id = cluster_id(position.cluster_id);
+    let revision = position.revision;
+    let keys = position.keys;
     let json = serde_json::json!({ "cluster_id": id, "previous_cluster_id": previous });
     let text = format!("{target} now belongs to cluster {id}, which has {keys} keys at revision {revision}");
     show(context, &json, &text)

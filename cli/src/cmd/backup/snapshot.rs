@@ -51,7 +51,8 @@ impl Download {
     }
 
     async fn read(&self, offset: u64) -> Result<ReadSnapshotResponse, ClientError> {
-        let (MemberConnection { reader, endpoint, .. }, transfer_id) = (&self.member, self.id);
+        let MemberConnection { reader, endpoint, .. } = &self.member;
+        let transfer_id = self.id;
         let request = ReadSnapshotRequest { transfer_id, offset };
         Ok(retry(self.started.elapsed().max(TIMEOUT), async || {
             reader.read_snapshot(endpoint, &request).await
@@ -70,7 +71,8 @@ impl Download {
     ) -> Result<u64, CliError> {
         let mut file = target.create(path, header, self.estimated_bytes).await?;
         let mut progress = ByteProgress::new(context, "saving a snapshot", self.estimated_bytes);
-        let (mut response, mut offset) = (self.read(0).await?, 0);
+        let mut response = self.read(0).await?;
+        let mut offset = 0;
         while response.state_hash.is_empty() {
             offset += response.chunk.len() as u64;
             let (next, written) = tokio::join!(self.read(offset), file.write(response.chunk));
@@ -84,7 +86,8 @@ impl Download {
 
 /// Writes one backup.
 pub async fn save(context: &Context, target: &Target) -> Result<(), CliError> {
-    let (is_folder, mut source) = (target.is_folder().await?, BackupSource::new(context)?);
+    let is_folder = target.is_folder().await?;
+    let mut source = BackupSource::new(context)?;
     let mut retries = 1..ATTEMPTS_MAX;
     let (transfer, file, bytes) = loop {
         let transfer = retry(TIMEOUT, async || {

@@ -242,7 +242,9 @@ impl BackupSource {
             member.candidate(after).await
         });
         let mut responses = FuturesUnordered::from_iter(requests);
-        let (mut fallback, mut refusal, mut failures) = (None, None, Vec::new());
+        let mut fallback = None;
+        let mut refusal = None;
+        let mut failures = Vec::new();
         let mut skipped = None;
         while let Some(response) = responses.next().await {
             match response {

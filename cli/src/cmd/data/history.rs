@@ -62,7 +62,8 @@ impl From<&KeyVersion> for VersionJson {
 pub async fn run(context: &Context, args: HistoryArgs) -> Result<(), CliError> {
     let key = context.key(&args.key)?;
     let limit = if args.limit == 0 { usize::MAX } else { args.limit };
-    let (mut versions, mut revision) = (Vec::new(), args.past.revision(context).await?);
+    let mut versions = Vec::new();
+    let mut revision = args.past.revision(context).await?;
     let oldest = loop {
         let page = context.client.versions(key.clone(), revision).await?;
         versions.extend(page.versions);

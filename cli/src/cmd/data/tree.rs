@@ -99,8 +99,11 @@ pub async fn du(context: &Context, args: DuArgs) -> Result<(), CliError> {
     };
     for_each_page(context, args.level, true, add_page).await?;
     drop(bar);
-    let (keys, bytes, children) = (usage.keys, usage.bytes, usage.children);
-    let (largest, format) = (usage.into_largest(), context.table_format());
+    let keys = usage.keys;
+    let bytes = usage.bytes;
+    let children = usage.children;
+    let largest = usage.into_largest();
+    let format = context.table_format();
     if matches!(format, Format::Json | Format::Jsonl) {
         let largest = Vec::from_iter(largest.iter().map(|child| child_json(context, child)));
         let json = json!({ "keys": keys, "bytes": bytes, "children": children, "largest": largest });
@@ -114,10 +117,13 @@ pub async fn du(context: &Context, args: DuArgs) -> Result<(), CliError> {
         let share = format!("{:.1}%", 100.0 * size as f64 / bytes.max(1) as f64);
         vec![format_bytes(size), share, keys.to_string(), name]
     };
-    let (mut rows, mut other_bytes, mut other_keys) = (Vec::new(), bytes, keys);
+    let mut rows = Vec::new();
+    let mut other_bytes = bytes;
+    let mut other_keys = keys;
     for child in &largest {
         rows.push(row(child.bytes, child.keys, context.encoding.encode(&child.key)));
-        (other_bytes, other_keys) = (other_bytes - child.bytes, other_keys - child.keys);
+        other_bytes -= child.bytes;
+        other_keys -= child.keys;
     }
     if let others @ 1.. = children - largest.len() as u64 {
         rows.push(row(other_bytes, other_keys, format!("({others} more)")));

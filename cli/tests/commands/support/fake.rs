@@ -88,7 +88,8 @@ impl FakeState {
     /// Applies the log up to the index of the request. The hash differs from that of kvd, because the tests
     /// only compare hashes with each other.
     fn hash(&mut self, request: HashRequest) -> Result<HashResponse, Status> {
-        let (name, index) = (&self.status.name, request.applied_index);
+        let name = &self.status.name;
+        let index = request.applied_index;
         self.hashes.push(index);
         if index < self.status.applied_index {
             return Err(errors::invalid_state(name, "a later index is applied", None).into());

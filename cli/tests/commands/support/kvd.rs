@@ -66,7 +66,8 @@ impl Kvd {
     /// Returns the header of a response in JSON. Only the responses of `nezha.v1` name the leader.
     pub fn header(&self, names_leader: bool, revision: u64) -> String {
         let status = self.run(&["status", "-w", "json"]).json();
-        let (cluster, term) = (&status["cluster_id"], &status["term"]);
+        let cluster = &status["cluster_id"];
+        let term = &status["term"];
         let leader = if names_leader { r#""leader_id":1,"# } else { "" };
         format!(r#""cluster_id":{cluster},"node_id":1,{leader}"term":{term},"revision":{revision}"#)
     }

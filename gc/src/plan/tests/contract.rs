@@ -62,7 +62,8 @@ fn any_statistics_give_a_valid_job() {
 
 fn random_stat(rng: &mut StdRng, number: u64) -> SegmentStat {
     let level = rng.random_range(LEVEL_LOG..=LEVEL_BOTTOM);
-    let (one, other) = (rng.random_range(0..1000u32), rng.random_range(0..30));
+    let one = rng.random_range(0..1000u32);
+    let other = rng.random_range(0..30);
     let key = |key: u32| Bytes::from(format!("{key:04}"));
     let bytes = rng.random_range(0..3 * SEGMENT);
     SegmentStat {

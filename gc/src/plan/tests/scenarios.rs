@@ -259,13 +259,13 @@ fn deletes_free_space() {
     assert_eq!(sim.metrics.delayed, 0);
     sim.run_gc();
     assert!(!sim.pressure().needs_gc());
-    let (files, full) = sim.files();
-    assert!(files <= 2 * full + 30, "{files} files for {full} full ones");
+    let files = sim.files();
+    assert!(files.all <= 2 * files.if_full + 30, "{files:?}");
     (0..keys_of(200)).for_each(|number| sim.delete(spread(number)));
     sim.run_gc();
     sim.assert_consistent();
     assert_eq!(sim.live_bytes(), 0);
-    assert_eq!(sim.files().0, 1, "only the active log segment is left");
+    assert_eq!(sim.files().all, 1, "only the active log segment is left");
 }
 
 #[test]
@@ -321,8 +321,8 @@ fn a_manual_run_leaves_one_value_segment_per_key() {
         sim.assert_consistent();
         assert!(sim.overlap() <= 1, "{}", sim.overlap());
         assert!(sim.stats().iter().all(|stat| stat.level > 0));
-        let (files, full) = sim.files();
-        assert!(files <= full * 5 / 4 + 20, "{files} files for {full} full ones");
+        let files = sim.files();
+        assert!(files.all <= files.if_full * 5 / 4 + 20, "{files:?}");
     }
 }
 

@@ -38,6 +38,15 @@ struct IndexEntry {
     bytes: u64,
 }
 
+/// Number of files of the simulated store.
+#[derive(Debug)]
+pub(super) struct FileCounts {
+    /// Number of log segments and value segments.
+    pub(super) all: u64,
+    /// Number of full files with the same total length.
+    pub(super) if_full: u64,
+}
+
 /// The simulated store.
 pub(super) struct Sim {
     pub(super) rng: StdRng,
@@ -277,8 +286,10 @@ impl Sim {
         self.metrics = Metrics::default();
     }
 
-    /// Number of files, and the number of full files with the same total length.
-    pub(super) fn files(&self) -> (u64, u64) {
-        (self.segments.len() as u64, self.file_bytes / SEGMENT_BYTES + 1)
+    pub(super) fn files(&self) -> FileCounts {
+        FileCounts {
+            all: self.segments.len() as u64,
+            if_full: self.file_bytes / SEGMENT_BYTES + 1,
+        }
     }
 }

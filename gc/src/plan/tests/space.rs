@@ -80,7 +80,7 @@ fn overlapping_readers_do_not_stop_gc() {
         sim.member.open_reader();
         write(&mut sim, 16);
         sim.member.readers.remove(0);
-        assert!(sim.files().1 < 4 * SEGMENTS, "{:?}", sim.files());
+        assert!(sim.files().if_full < 4 * SEGMENTS, "{:?}", sim.files());
     }
     assert_no_stalls(&sim);
 }
@@ -111,7 +111,8 @@ fn a_slow_gc_paces_writers_evenly_and_keeps_the_history() {
         times.push(sim.member.now - start);
     }
     times.sort_unstable();
-    let (median, slowest) = (times[times.len() / 2], times[times.len() - 1]);
+    let median = times[times.len() / 2];
+    let slowest = times[times.len() - 1];
     assert!(
         sim.metrics.delayed > 0 && slowest < 2 * median,
         "{median:?}, {slowest:?}"

@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_needs_somebody_who_did_it_before_and_there() {
+    fn only_an_earlier_fault_of_the_same_member_explains_corruption() {
         assert_eq!(found(None), 1);
         assert_eq!(found(Some(("bit-rot", "n2", 5))), 0);
         assert_eq!(found(Some(("bit-rot", "n1", 5))), 1);

@@ -9,9 +9,9 @@ pub enum ReadError {
     /// The file cannot be read.
     #[error("cannot read {}: {source}", path.display())]
     File {
-        /// Path of the file.
+        /// The path that the caller has passed to the reader.
         path: PathBuf,
-        /// The error.
+        /// The cause that the operating system has reported.
         source: io::Error,
     },
     /// The version of the format is not supported.
@@ -35,7 +35,7 @@ pub enum ReadError {
     Line {
         /// Number of the line, from 1.
         line: usize,
-        /// Description of the error.
+        /// Why the line is invalid, such as the message of the JSON parser.
         what: String,
     },
 }

@@ -29,7 +29,7 @@ pub const VERSION: u64 = 1;
 pub struct Header {
     format: String,
     version: u64,
-    /// Seed of the run.
+    /// The seed from which the run has drawn its faults and operations.
     pub seed: u64,
     /// Other facts about the run.
     #[serde(default)]

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 /// History of a run: operations and watches in the order of invocation, faults in the order of their start.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct History {
-    /// Client operations.
+    /// Operations of all clients. A finding refers to them by their positions.
     pub operations: Vec<Operation>,
     /// Watches with their updates.
     pub watches: Vec<Watch>,
@@ -37,9 +37,9 @@ pub struct Operation {
     /// The called member; empty if unknown.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub endpoint: String,
-    /// The call.
+    /// The request that the client has sent.
     pub call: Call,
-    /// The outcome.
+    /// Whether the call succeeded, failed, or has an unknown outcome.
     pub outcome: Outcome,
 }
 
@@ -79,7 +79,7 @@ pub enum Call {
 /// A key of a transaction. The transaction reads all its keys at its end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TxnKey {
-    /// The key.
+    /// The whole key, as UTF-8 text.
     pub key: String,
     /// Expected `mod_revision`; 0 if the key must not exist. The transaction writes only if all its keys are
     /// as expected.
@@ -172,7 +172,7 @@ pub enum Response {
 pub struct Found {
     /// Name of the value.
     pub value: String,
-    /// Metadata of the key.
+    /// Revisions and version of the key; `None` if the history does not contain them.
     #[serde(default)]
     pub stamp: Option<Stamp>,
 }
@@ -180,16 +180,16 @@ pub struct Found {
 /// A row of a scan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Row {
-    /// The key.
+    /// The whole key, as UTF-8 text.
     pub key: String,
     /// Name of the value.
     pub value: String,
-    /// Metadata of the key.
+    /// Revisions and version of the key; `None` if the history does not contain them.
     #[serde(default)]
     pub stamp: Option<Stamp>,
 }
 
-/// Metadata of a key.
+/// The revisions and the version of a key, as in etcd's `KeyValue`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Stamp {
     /// `create_revision`: revision of the first write since the key was absent.
@@ -207,7 +207,7 @@ pub struct Fault {
     pub kind: String,
     /// Names of the affected members.
     pub members: Vec<String>,
-    /// Details of the fault.
+    /// Text for reports, such as the parameters of the fault; may be empty.
     pub detail: String,
     /// Start of the fault, before its first effect.
     pub began: u64,

@@ -56,14 +56,14 @@ pub struct Update {
     pub received: u64,
     /// The server claims to have sent all events up to this revision.
     pub revision: u64,
-    /// The events.
+    /// Puts and deletes, in the order in which the server has sent them.
     pub events: Vec<Event>,
 }
 
 /// A put or a delete of one key. No workload changes a key twice in one revision.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// The key.
+    /// The whole key, as UTF-8 text.
     pub key: String,
     /// Revision of the change.
     pub revision: u64,

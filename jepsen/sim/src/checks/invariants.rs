@@ -69,11 +69,11 @@ pub struct Invariants {
 
 /// A node to check.
 pub struct Subject<'a> {
-    /// Name of the node.
+    /// Name of the member, such as `n1`.
     pub name: &'a str,
     /// Storage and Raft of the node.
     pub running: &'a Running,
-    /// Disk of the node.
+    /// The simulated disk, on which the checks look for the files of segments.
     pub disk: &'a CrashFs,
     /// Whether bit rot was injected.
     pub is_corrupt: bool,

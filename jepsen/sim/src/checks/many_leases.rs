@@ -16,7 +16,7 @@ use crate::signals::Signals;
 
 /// With one round trip between the members for each renewal, a round would take twice the TTL.
 const LEASES: i64 = 2_000;
-/// TTL of the leases.
+/// Time after its last renewal at which each of these leases may expire.
 pub const TTL: Duration = Duration::from_secs(10);
 /// Interval between the starts of two rounds, each of which renews all leases.
 const INTERVAL: Duration = Duration::from_secs(2);

@@ -51,16 +51,16 @@ const CLOCK_STEP: Duration = Duration::from_millis(4);
 /// Storage and Raft of a running node, for checks.
 #[derive(Clone)]
 pub struct Running {
-    /// The storage.
+    /// The log, the index and the value files of the node.
     pub store: Arc<Store>,
-    /// The Raft handle.
+    /// Gives access to the Raft state of the node, and proposes writes.
     pub raft: RaftHandle,
 }
 
 /// Properties of a machine and its node that last for the whole run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HostOptions {
-    /// Kind of the run.
+    /// The schedule of the run, on which some options of the node depend.
     pub schedule: Schedule,
     /// Whether the node runs with `--history off`.
     pub is_history_off: bool,
@@ -275,7 +275,7 @@ impl Host {
         self.state().running.clone()
     }
 
-    /// The disk.
+    /// Returns a handle of the current simulated disk. [`Host::crash`] replaces the disk.
     pub fn disk(&self) -> CrashFs {
         self.state().fs.clone()
     }

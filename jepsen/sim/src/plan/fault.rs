@@ -100,7 +100,7 @@ pub enum Fault {
         targets: Vec<usize>,
         /// Whether only messages from the targets are lost.
         one_way: bool,
-        /// How long.
+        /// Simulated time from the injection until the fault is undone.
         duration: Duration,
     },
     /// The ports of a member accept no connection, while its outgoing connections work.
@@ -109,23 +109,23 @@ pub enum Fault {
         target: Target,
         /// How the ports are closed.
         ports: ClosedPorts,
-        /// How long.
+        /// Simulated time from the injection until the fault is undone.
         duration: Duration,
     },
     /// Links hold messages back and release them in another order.
     Delay {
-        /// Affected links.
+        /// Each link as the positions of its two members.
         links: Vec<(usize, usize)>,
         /// Minimum delay.
         duration: Duration,
     },
     /// Links lose single messages, together with the messages behind them.
     Loss {
-        /// Affected links.
+        /// Each link as the positions of its two members.
         links: Vec<(usize, usize)>,
         /// Lost messages per thousand.
         per_mille: u32,
-        /// How long.
+        /// Simulated time from the injection until the fault is undone.
         duration: Duration,
     },
     /// One disk operation fails with EIO.
@@ -141,7 +141,7 @@ pub enum Fault {
     DiskFull {
         /// Affected member.
         target: Target,
-        /// How long.
+        /// Simulated time from the injection until the fault is undone.
         duration: Duration,
     },
     /// The disk is slow, or hangs.
@@ -150,21 +150,21 @@ pub enum Fault {
         speed: DiskSpeed,
         /// Affected member.
         target: Target,
-        /// How long.
+        /// Simulated time from the injection until the fault is undone.
         duration: Duration,
     },
     /// An operator calls a member's API.
     Admin {
         /// Called member.
         target: Target,
-        /// The call.
+        /// The method that the operator calls.
         call: AdminCall,
     },
     /// The clock jumps forward, as after a pause of the machine.
     ClockJump {
         /// Affected member.
         target: Target,
-        /// How far.
+        /// Time that the clock skips.
         by: Duration,
     },
     /// The date is wrong. Timers are not affected.
@@ -173,7 +173,7 @@ pub enum Fault {
         target: Target,
         /// How far the clock is ahead; negative if it is behind.
         years: i32,
-        /// How long.
+        /// Simulated time from the injection until the fault is undone.
         duration: Duration,
     },
     /// Members are killed, and start with each other's addresses. Their names follow later.

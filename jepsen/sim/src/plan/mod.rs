@@ -40,7 +40,7 @@ impl fmt::Display for Schedule {
 pub struct PlannedFault {
     /// Since the start of the load.
     pub at: Duration,
-    /// The fault.
+    /// The fault to inject at this time, with its target and parameters.
     pub fault: Fault,
 }
 

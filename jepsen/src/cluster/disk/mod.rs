@@ -96,7 +96,7 @@ impl LoopDisk {
         &self.mount
     }
 
-    /// The data directory.
+    /// Returns the directory below the mount point that a member uses as `--data-dir`.
     pub fn data(&self) -> PathBuf {
         self.mount.join(DATA)
     }
@@ -335,7 +335,7 @@ impl FailingDisk {
         Ok(space.f_bfree == 0)
     }
 
-    /// The mount point.
+    /// Returns the mounted disk whose writes will fail.
     pub fn disk(&self) -> &LoopDisk {
         &self.disk
     }

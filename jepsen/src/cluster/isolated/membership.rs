@@ -22,11 +22,11 @@ const PAUSE: Duration = Duration::from_millis(200);
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("timeout after {patience:?}: {what}: {last}")]
 pub struct Refused {
-    /// The request.
+    /// The step that has not succeeded, such as "promoting n4".
     pub what: String,
-    /// The timeout.
+    /// Time limit of all attempts together.
     pub patience: Duration,
-    /// The last error.
+    /// Text that explains why the last attempt has failed.
     pub last: String,
 }
 

@@ -173,12 +173,12 @@ impl IsolatedCluster {
         self.members.get(i).is_some_and(|member| member.is_member)
     }
 
-    /// The network of the cluster.
+    /// Returns the private network, which injects the faults of links.
     pub fn network(&self) -> &Network {
         &self.network
     }
 
-    /// Parameters of the cluster.
+    /// Returns the parameters with which the cluster was created.
     pub fn spec(&self) -> &Spec {
         &self.spec
     }

@@ -134,7 +134,7 @@ impl Network {
         &self.name
     }
 
-    /// Address of a member.
+    /// IPv4 address of the member at this position, without a port.
     pub fn host(&self, member: usize) -> String {
         rules::host(member)
     }

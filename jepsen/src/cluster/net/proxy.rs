@@ -49,7 +49,7 @@ pub struct LinkFaults {
 
 type Links = HashMap<(usize, usize), LinkSender>;
 
-/// A directed link.
+/// The side of a directed link that publishes its faults to the proxies.
 #[derive(Default)]
 struct LinkSender {
     faults: watch::Sender<LinkFaults>,
@@ -81,7 +81,7 @@ impl Link {
 pub struct Proxies {
     runtime: Handle,
     ports: Vec<u16>,
-    shapes: Mutex<Links>,
+    links: Mutex<Links>,
     /// Ends the thread when dropped.
     _stop: oneshot::Sender<()>,
 }
@@ -116,21 +116,21 @@ impl Proxies {
         Ok(Proxies {
             runtime: starting.recv().context("the proxy thread has ended")??,
             ports: ports.to_vec(),
-            shapes: Mutex::default(),
+            links: Mutex::default(),
             _stop: stop,
         })
     }
 
-    fn shapes(&self) -> MutexGuard<'_, Links> {
-        self.shapes.lock()
+    fn links(&self) -> MutexGuard<'_, Links> {
+        self.links.lock()
     }
 
     /// Starts the proxy of the link from `from` to `to`.
     pub fn add(&self, from: usize, to: usize) -> Result<()> {
         let (up, down) = {
-            let mut shapes = self.shapes();
+            let mut links = self.links();
             let mut of = |link| {
-                let link = shapes.entry(link).or_default();
+                let link = links.entry(link).or_default();
                 Link {
                     faults: link.faults.subscribe(),
                     busy_until: link.busy_until.clone(),
@@ -167,7 +167,7 @@ impl Proxies {
 
     /// Changes the faults of a directed link, also for existing connections.
     pub fn set_faults(&self, from: usize, to: usize, change: impl FnOnce(&mut LinkFaults)) -> Result<()> {
-        self.shapes()
+        self.links()
             .get(&(from, to))
             .ok_or_else(|| anyhow!("no link from member {from} to member {to}"))?
             .faults
@@ -177,7 +177,7 @@ impl Proxies {
 
     /// Ends the faults of all links.
     pub fn reset(&self) {
-        for link in self.shapes().values() {
+        for link in self.links().values() {
             link.faults.send_replace(LinkFaults::default());
         }
     }

@@ -84,7 +84,7 @@ pub struct Filter {
 /// Active filters by (from, to).
 pub type Filters = BTreeMap<(Side, Side), Filter>;
 
-/// Address of a member.
+/// IPv4 address of the member at this position, without a port.
 pub fn host(member: usize) -> String {
     format!("10.79.0.{}", member + 1)
 }

@@ -175,7 +175,7 @@ fn a_member_is_cut_off_or_deaf_as_a_whole_with_proxies_and_without() {
 /// Once, the hub took another hardware address when a member was added, and the others did not reach it for a
 /// while.
 #[test]
-fn whoever_is_connected_stays_so_while_members_are_added() {
+fn connections_survive_while_members_are_added() {
     let mut network = Network::new(2, &[PORT]).unwrap();
     let listener = listen(&network, 1);
     let (mut a, mut b) = connect(&network, &listener, 0, 1);
@@ -223,7 +223,7 @@ fn loss_loses_some_packets() {
 }
 
 #[test]
-fn delays_half_open_and_frozen_links_are_felt_and_undone() {
+fn delayed_and_half_open_links_take_effect_and_are_undone() {
     let network = Network::new(2, &[PORT]).unwrap();
     let listener = listen(&network, 1);
     let (mut a, mut b) = connect(&network, &listener, 0, 1);

@@ -48,7 +48,7 @@ pub enum Connection {
 /// Error of an operation.
 #[derive(Debug)]
 pub struct Failed {
-    /// Description.
+    /// Text of the error, for the history.
     pub why: String,
     /// What the error proves about a write.
     pub proof: Proof,
@@ -57,13 +57,13 @@ pub struct Failed {
 /// Response to a put or a delete.
 #[derive(Debug)]
 pub struct WriteResponse {
-    /// Response header.
+    /// Has the revision of the store, which the history records for the write.
     pub header: ResponseHeader,
     /// Whether the precondition was met.
     pub succeeded: bool,
     /// Whether a deleted key existed.
     pub existed: bool,
-    /// New `mod_revision` of the key.
+    /// `mod_revision` of the key after the call, also if the precondition was not met; 0 if it is absent.
     pub current: u64,
 }
 
@@ -72,7 +72,7 @@ pub struct WriteResponse {
 pub struct ScanResponse {
     /// Rows in the order of arrival.
     pub rows: Vec<Row>,
-    /// Header with the revision of the scan.
+    /// The revision at which the rows were read.
     pub revision: u64,
     /// Whether the limit ended the scan.
     pub more: bool,

@@ -49,7 +49,7 @@ pub struct Client {
 /// Starts gc on members, for workloads that need gc in the background.
 #[derive(Clone)]
 pub struct Collector {
-    /// The client.
+    /// Sends the requests for gc. The history does not record them.
     pub client: nezha_client::Client,
     /// Client addresses of all members.
     pub endpoints: Arc<Vec<String>>,

@@ -19,11 +19,11 @@ pub struct Recorder {
 /// Counts of completed operations, for the status line.
 #[derive(Debug, Default)]
 pub struct Counts {
-    /// Successful.
+    /// Number of operations that have succeeded.
     pub ok: AtomicU64,
-    /// Failed without an effect.
+    /// Number of operations that have failed without an effect.
     pub fail: AtomicU64,
-    /// Unknown outcome.
+    /// Number of operations that may or may not have taken effect.
     pub unknown: AtomicU64,
 }
 

@@ -6,9 +6,9 @@ use crate::{Client, ClientError};
 /// A member, by id or by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MemberRef {
-    /// Id, above 0.
+    /// The id that [`Client::member_list`] returns: above 0, and never reused.
     Id(u64),
-    /// Name.
+    /// The name of the member (kvd's `--name`), which is unique within the cluster.
     Name(String),
 }
 

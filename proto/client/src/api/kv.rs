@@ -4,10 +4,10 @@ use nezha_api::v1::{self, Consistency, KeyMetadata, KvServiceMethods, ResponseHe
 use crate::call::{CallKind, HasHeader};
 use crate::{Client, ClientError};
 
-/// Condition of a write.
+/// The state that a key must have for a put or a delete to take effect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Condition {
-    /// No condition.
+    /// The write takes effect in any state of the key.
     #[default]
     None,
     /// The key must not exist.
@@ -17,7 +17,7 @@ pub enum Condition {
 }
 
 impl Condition {
-    /// Returns the wire form.
+    /// Returns the field `precondition` of a request; `None` for [`Condition::None`].
     pub fn to_proto(self) -> Option<v1::Precondition> {
         let condition = match self {
             Condition::None => return None,
@@ -30,10 +30,10 @@ impl Condition {
     }
 }
 
-/// Result of a put.
+/// Result of [`Client::put`] and its variants. A condition that does not hold is not an error.
 #[derive(Clone, Debug)]
 pub struct PutResult {
-    /// State of the cluster.
+    /// The responding member, its leader, and the revision of the store after the write.
     pub header: ResponseHeader,
     /// False: the condition did not hold and nothing was written.
     pub succeeded: bool,
@@ -41,10 +41,10 @@ pub struct PutResult {
     pub mod_revision: u64,
 }
 
-/// Result of a delete.
+/// Result of [`Client::delete`] and [`Client::delete_if`]. An absent key is not an error.
 #[derive(Clone, Debug)]
 pub struct DeleteResult {
-    /// State of the cluster.
+    /// The responding member, its leader, and the revision of the store after the delete.
     pub header: ResponseHeader,
     /// False: the condition did not hold and nothing was deleted.
     pub succeeded: bool,
@@ -54,10 +54,10 @@ pub struct DeleteResult {
     pub mod_revision: u64,
 }
 
-/// Result of a get.
+/// Result of [`Client::get_versioned`], [`Client::get_at`] and [`Client::get_metadata`].
 #[derive(Clone, Debug)]
 pub struct GetResult {
-    /// State of the cluster.
+    /// The responding member, its leader, and the revision up to which the read includes all writes.
     pub header: ResponseHeader,
     /// The key's value and metadata; `None` if it does not exist.
     pub found: Option<VersionedValue>,
@@ -68,7 +68,7 @@ pub struct GetResult {
 pub struct VersionedValue {
     /// The value; empty if only metadata was requested.
     pub value: Bytes,
-    /// Revisions and version.
+    /// The revisions of the first and the last write of the key, its number of writes, and its lease.
     pub metadata: KeyMetadata,
 }
 

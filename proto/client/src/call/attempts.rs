@@ -152,8 +152,8 @@ impl<'a, T> Call<'a, T> {
             if !pool.knows_cluster_id() && self.failures.iter().all(is_unreachable) {
                 (options.on_unreachable)(&self.failures);
             }
-            let drawn = full_jitter(options.backoff_base, options.backoff_max, self.rounds);
-            tokio::time::sleep(drawn.max(self.pause).min(remaining)).await;
+            let backoff = full_jitter(options.backoff_base, options.backoff_max, self.rounds);
+            tokio::time::sleep(backoff.max(self.pause).min(remaining)).await;
             self.rounds += 1;
             self.pause = Duration::ZERO;
             self.tried.clear();

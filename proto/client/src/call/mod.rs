@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tonic::{Response, Status};
 
 use super::connection::{Connection, PointRequest};
-use super::endpoint::Endpoint;
+use super::endpoint::{Endpoint, OpenConnection};
 use super::retry::{AttemptError, classify, needs_new_connection};
 pub(crate) use super::retry::{CallKind, is_redirected_read};
 use super::rpc::{Resolvable, UnaryRequest};
@@ -158,7 +158,10 @@ impl Client {
         let remaining = || deadline.saturating_duration_since(Instant::now());
         let mut token_retries = 0..TOKEN_RETRIES_MAX;
         loop {
-            let (connection, generation) = self
+            let OpenConnection {
+                connection,
+                generation,
+            } = self
                 .connect_and_log_in(endpoint, remaining(), timeout, deadline)
                 .await?;
             let prepared = |connection, write| PreparedAttempt {
@@ -186,28 +189,28 @@ impl Client {
         }
     }
 
-    /// Returns the connection to `endpoint` and its generation. `remaining` is the time until `deadline`.
+    /// Connects to `endpoint`, and logs in if that is due. `remaining` is the time until `deadline`.
     pub(crate) async fn connect_and_log_in(
         &self,
         endpoint: &Arc<Endpoint>,
         remaining: Duration,
         login_timeout: Duration,
         deadline: Instant,
-    ) -> Result<(Arc<Connection>, u64), AttemptError> {
+    ) -> Result<OpenConnection, AttemptError> {
         let options = &self.inner.options;
         let connected = endpoint.connect(options.connect_timeout.min(remaining)).await;
-        let (connection, generation) =
-            connected.map_err(|cause| AttemptError::retryable(FailureKind::Unreachable, cause))?;
+        let open = connected.map_err(|cause| AttemptError::retryable(FailureKind::Unreachable, cause))?;
+        let connection = &open.connection;
         if let Some(login) = connection.login.as_ref().filter(|login| login.is_due()) {
             let timeout = login_timeout.min(deadline.saturating_duration_since(Instant::now()));
             // A pipeline keeps the token with which it was opened. The box keeps the futures of calls small.
             let running = Box::pin(login.run(|| connection.replace_pipeline()));
             let result = connection.wait(timeout, options.deadline, running).await;
             if let Err(status) = result.unwrap_or_else(|| Err(Status::deadline_exceeded(""))) {
-                return Err(unsent_error(endpoint, generation, &status, timeout).await);
+                return Err(unsent_error(endpoint, open.generation, &status, timeout).await);
             }
         }
-        Ok((connection, generation))
+        Ok(open)
     }
 
     /// Takes the header of a response and remembers the leader that it names.

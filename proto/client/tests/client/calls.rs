@@ -207,7 +207,8 @@ async fn a_large_value_extends_the_timeout_and_not_the_deadline() {
 /// Regression test: a put of 2 MiB to a closed port was silent for two minutes.
 #[tokio::test(start_paused = true)]
 async fn a_large_value_has_no_more_time_to_connect() {
-    let (client, start) = (client(&[&closed_endpoint().await]), Instant::now());
+    let client = client(&[&closed_endpoint().await]);
+    let start = Instant::now();
     let error = client.put("k", vec![0; 2 << 20]).await.unwrap_err();
     assert!(matches!(error, ClientError::Unavailable { .. }), "{error}");
     assert!(start.elapsed() <= options().timeout * 2, "{:?}", start.elapsed());

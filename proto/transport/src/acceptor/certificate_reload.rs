@@ -20,7 +20,8 @@ impl TlsAcceptor {
             let mut read_at = self.read_at.lock().await;
             if read_at.elapsed() >= RELOAD_INTERVAL {
                 // Before the reading, which may be slow: the interval limits the age of the contents.
-                let (this, started) = (self.clone(), Instant::now());
+                let this = self.clone();
+                let started = Instant::now();
                 // It fails only if the process is ending.
                 let _ = tokio::task::spawn_blocking(move || this.reload()).await;
                 *read_at = started;

@@ -29,7 +29,7 @@ struct NameState {
     running: Vec<Instant>,
     /// Start of the newest lookup that has succeeded.
     resolved_at: Option<Instant>,
-    /// Its result.
+    /// The addresses that this lookup has returned.
     resolved: Vec<SocketAddr>,
     /// Error of a later lookup.
     error: Option<String>,
@@ -41,7 +41,11 @@ impl NameState {
         self.running.retain(|other| *other != started);
         match result {
             _ if Some(started) < self.resolved_at => {}
-            Ok(found) => (self.resolved_at, self.resolved, self.error) = (Some(started), found, None),
+            Ok(found) => {
+                self.resolved_at = Some(started);
+                self.resolved = found;
+                self.error = None;
+            }
             Err(error) => self.error = Some(error.to_string()),
         }
     }
@@ -89,7 +93,8 @@ impl Addresses {
         &self,
         lookup: impl Future<Output = io::Result<Vec<SocketAddr>>> + Send + 'static,
     ) -> Instant {
-        let (now, mut shared) = (Instant::now(), None);
+        let now = Instant::now();
+        let mut shared = None;
         self.state.send_if_modified(|NameState { running, .. }| {
             // The pause grows, so that the resolver gives up the first lookup before the limit is reached.
             let pause = self.redial * running.len() as u32;
@@ -120,7 +125,8 @@ impl Addresses {
         connect: impl Fn(SocketAddr) -> F,
     ) -> io::Result<S> {
         let mut candidates = candidates.into_iter();
-        let (mut attempts, mut first_error) = (FuturesUnordered::new(), None);
+        let mut attempts = FuturesUnordered::new();
+        let mut first_error = None;
         loop {
             attempts.extend(candidates.next().map(&connect));
             match timeout(self.redial, attempts.next()).await {

@@ -136,7 +136,8 @@ impl Dialer {
     /// Calls these functions with the number of bytes of each read and of each write.
     #[doc(hidden)]
     pub fn with_observers(mut self, on_received: fn(u64), on_sent: fn(u64)) -> Dialer {
-        (self.traffic.on_received, self.traffic.on_sent) = (on_received, on_sent);
+        self.traffic.on_received = on_received;
+        self.traffic.on_sent = on_sent;
         self
     }
 

@@ -45,7 +45,8 @@ impl Peers {
     }
 
     pub(super) fn get(&self, addr: &str) -> Arc<Peer> {
-        let (waits, mut by_addr) = (self.waits, self.by_addr.lock());
+        let waits = self.waits;
+        let mut by_addr = self.by_addr.lock();
         if by_addr.len() > PEERS_MAX {
             by_addr.retain(|_, peer| Arc::strong_count(peer) > 1);
         }

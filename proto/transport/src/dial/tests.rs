@@ -31,7 +31,8 @@ async fn hang<T>(_counter: Arc<()>) -> io::Result<T> {
 
 #[tokio::test(start_paused = true)]
 async fn a_late_connection_serves_a_later_caller() {
-    let (attempts, started) = (Attempts::new(SECOND, 10 * SECOND), Instant::now());
+    let attempts = Attempts::new(SECOND, 10 * SECOND);
+    let started = Instant::now();
     while timeout(SECOND / 20, attempts.connect(|| after(5, ())))
         .await
         .is_err()
@@ -42,7 +43,8 @@ async fn a_late_connection_serves_a_later_caller() {
 
 #[tokio::test(start_paused = true)]
 async fn silent_attempts_are_bounded_and_block_no_new_one() {
-    let (attempts, counter) = (Attempts::new(SECOND, 10 * SECOND), Arc::new(()));
+    let attempts = Attempts::new(SECOND, 10 * SECOND);
+    let counter = Arc::new(());
     for _ in 0..100 {
         let connecting = attempts.connect(|| hang(counter.clone()));
         timeout(SECOND / 100, connecting).await.unwrap_err();
@@ -56,7 +58,8 @@ async fn silent_attempts_are_bounded_and_block_no_new_one() {
 
 #[tokio::test(start_paused = true)]
 async fn known_addresses_serve_while_the_name_server_fails_or_hangs() {
-    let (name, counter) = (Addresses::new(SECOND), Arc::new(()));
+    let name = Addresses::new(SECOND);
+    let counter = Arc::new(());
     let fail = || ready(Err(io::Error::other("no such name")));
     name.resolve(fail()).await.unwrap_err();
     name.resolve(after(5, vec![addr(1)])).await.unwrap();

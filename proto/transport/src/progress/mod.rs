@@ -60,7 +60,7 @@ struct ServerCheck {
     /// Time without progress before a check, and between two checks.
     interval: Duration,
     last: Instant,
-    /// Returns whether the server responds.
+    /// The running check, which returns whether the server responds.
     running: Option<Pin<Box<dyn Future<Output = bool> + Send>>>,
 }
 
@@ -169,7 +169,8 @@ impl<S, I: Interceptor> ProgressTimeout<S, I> {
 
     /// Adds this connection to those that share `silence`.
     pub(crate) fn share_silence(&mut self, silence: Arc<SharedSilence>, has_only_small_messages: bool) {
-        (self.silence, self.has_only_small_messages) = (Some(silence), has_only_small_messages);
+        self.silence = Some(silence);
+        self.has_only_small_messages = has_only_small_messages;
     }
 
     /// Returns an error if the connection must end.

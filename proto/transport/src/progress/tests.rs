@@ -162,7 +162,8 @@ async fn clients_count_the_bytes_of_both_directions() {
 /// Regression: writes stopped for a minute after a firewall had forgotten all connections.
 #[tokio::test(start_paused = true)]
 async fn a_silent_connection_for_small_messages_ends_other_silent_ones_but_no_slow_one() {
-    let (silence, started) = (SharedSilence::new(Duration::from_secs(5)), Instant::now());
+    let silence = SharedSilence::new(Duration::from_secs(5));
+    let started = Instant::now();
     let open = |has_only_small_messages| {
         let (near, far) = duplex(10);
         let mut near = ProgressTimeout::with_server_check(near, counter(), PING_INTERVAL, || ready(Ok(())));

@@ -174,7 +174,8 @@ async fn a_trusted_certificate_expires() {
         rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained),
         rcgen::IsCa::NoCa,
     ] {
-        let (setup, key) = (Setup::new(), rcgen::KeyPair::generate().unwrap());
+        let setup = Setup::new();
+        let key = rcgen::KeyPair::generate().unwrap();
         let issuer = rcgen::Issuer::new(rcgen::CertificateParams::default(), &key);
         let mut params = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
         params.distinguished_name.push(rcgen::DnType::CommonName, "store");

@@ -20,7 +20,8 @@ pub(crate) struct Setup {
 
 impl Setup {
     pub(crate) fn new() -> Self {
-        let (dir, ca) = (tempfile::tempdir().unwrap(), Authority::new("test CA").unwrap());
+        let dir = tempfile::tempdir().unwrap();
+        let ca = Authority::new("test CA").unwrap();
         std::fs::write(dir.path().join("ca.pem"), ca.pem()).unwrap();
         let setup = Self { dir, ca };
         setup.write("server", &setup.ca.issue("n1", &["localhost"]).unwrap());
@@ -361,16 +362,14 @@ async fn a_certificate_can_be_its_own_ca() {
     // It is trusted only for its own name.
     openssl(&setup, &format!("{make} 30").replace("localhost", "elsewhere"));
     std::fs::copy(setup.path("server.pem"), setup.path("ca.pem")).unwrap();
-    let (client, server) = (
-        ConnectorOptions {
-            client_cert: None,
-            ..setup.client()
-        },
-        AcceptorOptions {
-            trusted_ca_file: None,
-            ..setup.server()
-        },
-    );
+    let client = ConnectorOptions {
+        client_cert: None,
+        ..setup.client()
+    };
+    let server = AcceptorOptions {
+        trusted_ca_file: None,
+        ..setup.server()
+    };
     let other = TlsAcceptor::new(server).unwrap();
     expect(Some(&other), Some(client), "only for").await;
     // A client that does not trust this certificate rejects it.

@@ -8,7 +8,6 @@ use std::thread::{Builder, JoinHandle};
 /// Maximum file size; then the file is renamed to `kvd.log.1`.
 const BYTES_MAX: u64 = 16 << 20;
 
-/// Returns the path of the log file.
 pub(super) fn path(dir: &Path) -> PathBuf {
     dir.join("kvd.log")
 }

@@ -43,7 +43,6 @@ const PORT_ATTEMPTS: u32 = 3;
 /// Maximum time for nodes to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// One node of the cluster.
 #[derive(Debug, Clone)]
 struct LocalMember {
     name: String,
@@ -72,9 +71,14 @@ fn members(
     data_dir: &Path,
     tls: Option<&ClusterCertificates>,
 ) -> Result<Vec<LocalMember>, String> {
-    let first = (options.client_port, options.peer_port);
-    let (client_port, peer_port) = ports::select(options.nodes, first, options.data_dir.is_none())?;
-    let addresses = |i: u16| [client_port, peer_port].map(|first| format!("127.0.0.1:{}", first + i));
+    let is_temporary = options.data_dir.is_none();
+    let first = ports::select(
+        options.nodes,
+        options.client_port,
+        options.peer_port,
+        is_temporary,
+    )?;
+    let addresses = |i: u16| [first.client, first.peer].map(|port| format!("127.0.0.1:{}", port + i));
     let list = (0..options.nodes).map(|i| {
         let [client, peer] = addresses(i);
         format!("n{}={peer}/{client}", i + 1)
@@ -253,7 +257,8 @@ async fn supervise_node(
             }
         };
         let code = status.code().unwrap_or(exit::OTHER);
-        let (log, reason) = (log_file::path(&member.dir), log_file::last_line(&member.dir));
+        let log = log_file::path(&member.dir);
+        let reason = log_file::last_line(&member.dir);
         if is_starting.load(Ordering::Relaxed) {
             errln!("{}: start failed: {reason}", member.name);
             return code;

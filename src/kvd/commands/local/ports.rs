@@ -3,43 +3,57 @@
 use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
 
-/// First client port and first peer port of a cluster that keeps its data. They must not change, because its
-/// members store their addresses.
-const DEFAULTS: (u16, u16) = (7379, 7479);
+/// Ports of a cluster that keeps its data. They must not change, because its members store their addresses.
+const DEFAULTS: FirstPorts = FirstPorts {
+    client: 7379,
+    peer: 7479,
+};
 /// Ports of a temporary cluster. Linux uses higher ones for outgoing connections, which could otherwise take
 /// the port of a node during its start.
 const TEMPORARY: Range<u16> = 20_000..32_000;
 const ATTEMPTS: usize = 100;
 
-/// Returns the first client port and the first peer port. Each starts a range of `nodes` ports.
+/// The ports of the first node. Each further node uses the next higher ones.
+#[derive(Debug)]
+pub(super) struct FirstPorts {
+    pub(super) client: u16,
+    pub(super) peer: u16,
+}
+
+/// Selects the ports of `nodes` nodes. `client` and `peer` replace the defaults.
 ///
 /// Errors: the ranges overlap or exceed 65535, or no ports are free.
 pub(super) fn select(
     nodes: u16,
-    (client, peer): (Option<u16>, Option<u16>),
+    client: Option<u16>,
+    peer: Option<u16>,
     is_temporary: bool,
-) -> Result<(u16, u16), String> {
+) -> Result<FirstPorts, String> {
     let defaults = if is_temporary { find_free(nodes)? } else { DEFAULTS };
-    let (client, peer) = (client.unwrap_or(defaults.0), peer.unwrap_or(defaults.1));
+    let client = client.unwrap_or(defaults.client);
+    let peer = peer.unwrap_or(defaults.peer);
     if client.abs_diff(peer) < nodes {
         return Err(format!(
             "client ports from {client} and peer ports from {peer} overlap; they must be at least {nodes} \
              apart"
         ));
     }
-    let (first, last) = (client.max(peer), nodes - 1);
+    let first = client.max(peer);
+    let last = nodes - 1;
     if first.checked_add(last).is_none() {
         return Err(format!("port {first} + {last} exceeds 65535"));
     }
-    Ok((client, peer))
+    Ok(FirstPorts { client, peer })
 }
 
-fn find_free(nodes: u16) -> Result<(u16, u16), String> {
+fn find_free(nodes: u16) -> Result<FirstPorts, String> {
     let is_free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok();
     let mut candidates = (0..ATTEMPTS).map(|_| rand::random_range(TEMPORARY));
     let first = candidates.find(|first| (*first..first + 2 * nodes).all(is_free));
     let error = || format!("no free ports in {TEMPORARY:?} on 127.0.0.1; check the loopback interface");
-    first.map(|first| (first, first + nodes)).ok_or_else(error)
+    let client = first.ok_or_else(error)?;
+    let peer = client + nodes;
+    Ok(FirstPorts { client, peer })
 }
 
 #[cfg(test)]
@@ -48,9 +62,10 @@ mod tests {
 
     #[test]
     fn ports_that_overlap_or_overflow_are_rejected() {
-        let select = |nodes, client, peer| select(nodes, (Some(client), Some(peer)), false);
+        let select = |nodes, client, peer| select(nodes, Some(client), Some(peer), false);
         assert!(select(3, 7379, 7381).unwrap_err().contains("overlap"));
         assert!(select(3, 65534, 7380).unwrap_err().contains("65535"));
-        assert_eq!(select(3, 7379, 7382), Ok((7379, 7382)));
+        let first = select(3, 7379, 7382).unwrap();
+        assert_eq!((first.client, first.peer), (7379, 7382));
     }
 }

@@ -115,7 +115,8 @@ fn check_log(
         Item::Frame { .. } | Item::Group(_) | Item::Record { .. } => {}
     })?;
     if let Some(Ok(log)) = &summary.recovery {
-        let (live, purged) = (stopped.index.live_bytes(), log.purged.map(|id| id.index));
+        let live = stopped.index.live_bytes();
+        let purged = log.purged.map(|id| id.index);
         let purged = log
             .segments
             .iter()
@@ -253,7 +254,6 @@ fn check_system(view: &dyn IndexView, report: &mut CheckReport) -> Result<(), In
     })
 }
 
-/// Checks the metadata of an index entry.
 fn check_metadata(entry: &IndexEntry, state: &AppliedState) -> Result<(), String> {
     let IndexEntry {
         create_revision,

@@ -18,8 +18,10 @@ pub(super) fn check_history(
     report: &mut CheckReport,
 ) -> Result<(), IndexError> {
     index.with_view(|view| {
-        let (history, reader) = (&view.state().history, HistoryReader::new(view));
-        let (mut bucket_bytes, mut value_bytes) = (BTreeMap::new(), BTreeMap::new());
+        let history = &view.state().history;
+        let reader = HistoryReader::new(view);
+        let mut bucket_bytes = BTreeMap::new();
+        let mut value_bytes = BTreeMap::new();
         report.history.oldest_revision = view.state().compacted().max(1);
         for change in reader.changes(0..u64::MAX) {
             let change = change?;

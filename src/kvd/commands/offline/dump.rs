@@ -17,7 +17,7 @@ use nezha_store::history::HistoryReader;
 use nezha_store::index::{IndexError, IndexView, SYSTEM_END, ScanItem, ScanRange, ValueLocation};
 use nezha_store::system::{self, RowText};
 
-/// Output format.
+/// How [`dump`] prints each item.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DumpFormat {
     /// One line of text per item.
@@ -282,10 +282,8 @@ impl fmt::Display for Line {
                 live_bytes,
                 installed_at,
             } => {
-                let (applied, installed) = (
-                    applied.clone().unwrap_or_else(none),
-                    installed_at.clone().unwrap_or_else(none),
-                );
+                let applied = applied.clone().unwrap_or_else(none);
+                let installed = installed_at.clone().unwrap_or_else(none);
                 write!(
                     f,
                     "index: applied {applied}, revision {revision}, {keys} keys, {live_bytes} live bytes, \

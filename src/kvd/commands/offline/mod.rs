@@ -37,9 +37,9 @@ pub enum OfflineError {
     /// The directory does not belong to a node.
     #[error("{} is not a node's data directory: {reason}", dir.display())]
     NoNode {
-        /// The directory.
+        /// Path of the directory, as given on the command line.
         dir: PathBuf,
-        /// What is missing.
+        /// The missing file: IDENTITY or CURRENT.
         reason: String,
     },
     /// `kvd recover` would lose writes.

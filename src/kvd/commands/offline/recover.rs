@@ -44,7 +44,8 @@ struct Loss {
 impl Loss {
     /// Returns `None` if the log is intact, and has all entries that the index has applied.
     fn find(data: &DataDir) -> Result<Option<Loss>, StoreError> {
-        let (fs, dir) = (data.fs().as_ref(), data.log_dir());
+        let fs = data.fs().as_ref();
+        let dir = data.log_dir();
         let failed = |error| StoreError::log(&dir, error);
         let Some(store) = data.read_current()? else {
             return Ok(None);
@@ -54,10 +55,8 @@ impl Loss {
         };
         let index = RocksIndex::open_read_only(&data.index_dir(store), &RocksOptions::default())?;
         let state = index.state();
-        let (applied, last) = (
-            state.applied.map_or(0, |id| id.index),
-            log.last.map_or(0, |id| id.index),
-        );
+        let applied = state.applied.map_or(0, |id| id.index);
+        let last = log.last.map_or(0, |id| id.index);
         if !log.is_corrupt && (applied <= last || state.installed_at == state.applied) {
             return Ok(None);
         }
@@ -77,8 +76,8 @@ impl Loss {
             log,
             kept_index: applied.max(last),
             undone_keys: later_keys
-                .filter(|(at, _)| *at > applied)
-                .map(|(_, key)| key)
+                .filter(|later| later.log_index > applied)
+                .map(|later| later.key)
                 .collect(),
             deleted_keys,
         }))
@@ -115,17 +114,17 @@ impl fmt::Display for Loss {
 /// Result of [`recover`].
 #[derive(Debug, Serialize)]
 pub struct Recovered {
-    /// Name of the member.
+    /// Name of the member, which the recovery does not change.
     pub name: String,
-    /// Id of the member.
+    /// Id of the member, which is the same in both clusters.
     pub node_id: u64,
     /// Id of the new cluster, 16 hexadecimal digits.
     pub cluster_id: String,
-    /// Id of the old cluster.
+    /// Id of the old cluster, 16 hexadecimal digits.
     pub old_cluster_id: String,
     /// Last log index of the member. All writes up to it are kept, with their revisions.
     pub last_index: u64,
-    /// Revision of the new cluster.
+    /// Revision at which the new cluster starts. It is raised unless `--keep-revision` is set.
     pub revision: u64,
     /// With `--accept-loss`: the writes that are lost.
     pub lost: Option<String>,

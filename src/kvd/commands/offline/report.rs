@@ -12,36 +12,36 @@ const PROBLEMS_MAX: usize = 1000;
 /// Result of a check.
 #[derive(Debug, Clone, Serialize)]
 pub struct CheckReport {
-    /// The data directory.
+    /// Path of the checked data directory, as given on the command line.
     pub dir: PathBuf,
     /// Cluster id, 16 hex digits.
     pub cluster_id: String,
-    /// Node id.
+    /// Raft id of the member, from the file IDENTITY.
     pub node_id: u64,
-    /// Node name.
+    /// The `--name` of the member, from the file IDENTITY.
     pub name: String,
-    /// Number of the live store.
+    /// Number N of the live store, whose files are in `store-N`.
     pub store: u64,
-    /// The log.
+    /// Totals and hard state of the Raft log.
     pub log: LogReport,
-    /// The value segments.
+    /// Totals of the value segments that could be opened.
     pub values: ValuesReport,
-    /// The index.
+    /// Totals of the current keys, without the history.
     pub index: IndexReport,
-    /// The history.
+    /// Totals of the past revisions.
     pub history: HistoryReport,
     /// Number of rows in the system table, by the name of their table.
     pub system: BTreeMap<&'static str, u64>,
     /// The first 1000 problems.
     pub problems: Vec<Problem>,
-    /// Number of all problems.
+    /// Number of all problems, including those that `problems` omits.
     pub problems_total: u64,
 }
 
 /// Contents of the log.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct LogReport {
-    /// Segments.
+    /// Number of segment files.
     pub segments: u64,
     /// Number of groups: sets of frames that one sync covers.
     pub groups: u64,
@@ -53,9 +53,9 @@ pub struct LogReport {
     pub bytes: u64,
     /// Last log id: of the last entry, or the purge point.
     pub last: Option<String>,
-    /// Purge point.
+    /// Log id of the last purged entry; `None` if there is none, or if the log cannot be opened.
     pub purged: Option<String>,
-    /// Latest vote.
+    /// Latest Raft vote; `None` if there is none, or if the log cannot be opened.
     pub vote: Option<String>,
     /// Size of the torn tail, which the next start truncates. This is not corruption.
     pub torn_bytes: u64,
@@ -64,9 +64,9 @@ pub struct LogReport {
 /// Contents of the value segments.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct ValuesReport {
-    /// Segments.
+    /// Number of segment files that could be opened.
     pub segments: u64,
-    /// Records.
+    /// Number of value records, including garbage.
     pub records: u64,
     /// Length of all files in bytes.
     pub bytes: u64,
@@ -75,9 +75,9 @@ pub struct ValuesReport {
 /// Contents of the index, counted entry by entry.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct IndexReport {
-    /// Applied log id.
+    /// Log id of the last entry that the index has applied.
     pub applied: Option<String>,
-    /// Number of keys.
+    /// Number of current keys, including those with an inline value.
     pub keys: u64,
     /// Number of keys with an inline value.
     pub inline: u64,
@@ -107,7 +107,7 @@ pub struct Problem {
     pub file: PathBuf,
     /// Offset in the file in bytes; 0 if the problem has no offset.
     pub offset: u64,
-    /// Description.
+    /// What is wrong, as text for the operator.
     pub reason: String,
 }
 

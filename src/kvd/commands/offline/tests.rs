@@ -58,12 +58,12 @@ fn install_snapshot(store: &Store) {
 
 /// A data directory with keys from a snapshot (in value segments), then keys in several log segments, some
 /// inline, some overwritten or deleted.
-struct Planted {
+struct Fixture {
     dir: tempfile::TempDir,
 }
 
-impl Planted {
-    fn new() -> Planted {
+impl Fixture {
+    fn new() -> Fixture {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::open(dir.path()).unwrap();
         data.create_identity(&Identity {
@@ -113,7 +113,7 @@ impl Planted {
         store.flush().unwrap();
         store.delete_obsolete_files().unwrap();
         assert!(log.segments().len() > 2);
-        Planted { dir }
+        Fixture { dir }
     }
 
     fn path(&self) -> &Path {
@@ -140,7 +140,7 @@ impl Planted {
     }
 
     /// Returns a key whose value is in a log segment or in a value segment, with its file.
-    fn placed(&self, in_log: bool) -> (Bytes, IndexEntry, ValueRef, PathBuf) {
+    fn find_value(&self, in_log: bool) -> (Bytes, IndexEntry, ValueRef, PathBuf) {
         let stopped = StoppedNode::open(self.path()).unwrap();
         let mut found = None;
         let mut visit = |item| {
@@ -193,9 +193,9 @@ fn unchanged(index: &dyn Index) -> WriteSet {
 
 #[test]
 fn an_intact_directory_passes_and_is_not_changed() {
-    let planted = Planted::new();
-    let before = planted.listing();
-    let report = planted.check();
+    let fixture = Fixture::new();
+    let before = fixture.listing();
+    let report = fixture.check();
     println!("{report}");
     assert!(report.is_sound(), "{report}");
     assert_eq!((report.node_id, report.name.as_str(), report.store), (2, "n2", 2));
@@ -213,7 +213,7 @@ fn an_intact_directory_passes_and_is_not_changed() {
     );
     for format in [DumpFormat::Text, DumpFormat::JsonLines] {
         let mut out = Vec::new();
-        dump(planted.path(), format, &mut out).unwrap();
+        dump(fixture.path(), format, &mut out).unwrap();
         let text = String::from_utf8(out).unwrap();
         assert!(text.contains("login_revision: 0, tag: None }, Txn("), "{text}");
         // 39 records in the log, those of the snapshot that are not inline, and the index entries.
@@ -225,18 +225,18 @@ fn an_intact_directory_passes_and_is_not_changed() {
             );
         }
     }
-    assert_eq!(planted.listing(), before);
+    assert_eq!(fixture.listing(), before);
 }
 
 #[test]
 fn rows_of_the_system_table_are_checked_and_printed() {
-    let planted = Planted::new();
+    let fixture = Fixture::new();
     let lease = |id: u8, value: &'static [u8]| (vec![2, 0, 0, 0, 0, 0, 0, 0, id].into(), Some(value.into()));
-    planted.change(|index| WriteSet {
+    fixture.change(|index| WriteSet {
         system: vec![lease(7, b"\x08\x3c"), lease(8, b"\x08")].into(),
         ..unchanged(index)
     });
-    let report = planted.check();
+    let report = fixture.check();
     assert_eq!(
         (report.system["leases"], report.problems_total),
         (1, 1),
@@ -250,7 +250,7 @@ fn rows_of_the_system_table_are_checked_and_printed() {
         ),
     ] {
         let mut out = Vec::new();
-        dump(planted.path(), format, &mut out).unwrap();
+        dump(fixture.path(), format, &mut out).unwrap();
         let text = String::from_utf8(out).unwrap();
         assert!(text.contains(row) && text.contains("invalid row"), "{text}");
     }
@@ -258,13 +258,13 @@ fn rows_of_the_system_table_are_checked_and_printed() {
 
 #[test]
 fn wrong_live_bytes_are_found() {
-    let planted = Planted::new();
-    let (_, _, at, _) = planted.placed(true);
-    planted.change(|index| WriteSet {
+    let fixture = Fixture::new();
+    let (_, _, at, _) = fixture.find_value(true);
+    fixture.change(|index| WriteSet {
         live_delta: BTreeMap::from([(at.segment, 1)]),
         ..unchanged(index)
     });
-    let report = planted.check();
+    let report = fixture.check();
     assert_eq!(report.problems_total, 1, "{report}");
     let reason = &report.problems[0].reason;
     assert!(
@@ -275,22 +275,22 @@ fn wrong_live_bytes_are_found() {
 
 #[test]
 fn wrong_totals_are_found() {
-    let planted = Planted::new();
-    planted.change(|index| {
+    let fixture = Fixture::new();
+    fixture.change(|index| {
         let mut set = unchanged(index);
         set.state.keys += 1;
         set.state.live_bytes -= 1;
         set
     });
-    let report = planted.check();
+    let report = fixture.check();
     assert_eq!(report.problems_total, 2, "{report}");
 }
 
 #[test]
 fn a_wrong_value_ref_is_found() {
     for in_log in [true, false] {
-        let planted = Planted::new();
-        let (key, entry, at, file) = planted.placed(in_log);
+        let fixture = Fixture::new();
+        let (key, entry, at, file) = fixture.find_value(in_log);
         for wrong in [
             ValueRef {
                 offset: at.offset + 1,
@@ -306,11 +306,11 @@ fn a_wrong_value_ref_is_found() {
                 location: ValueLocation::At(wrong),
                 ..entry.clone()
             };
-            planted.change(|index| WriteSet {
+            fixture.change(|index| WriteSet {
                 entries: vec![(key.clone(), Some(moved))].into(),
                 ..unchanged(index)
             });
-            let report = planted.check();
+            let report = fixture.check();
             assert_eq!(report.problems_total, 1, "{report}");
             assert_eq!(
                 (&report.problems[0].file, report.problems[0].offset),
@@ -324,22 +324,22 @@ fn a_wrong_value_ref_is_found() {
                 "{report}"
             );
         }
-        let revised = IndexEntry {
+        let changed = IndexEntry {
             log_index: entry.log_index + 1,
             ..entry
         };
-        planted.change(|index| WriteSet {
-            entries: vec![(key, Some(revised))].into(),
+        fixture.change(|index| WriteSet {
+            entries: vec![(key, Some(changed))].into(),
             ..unchanged(index)
         });
-        assert_eq!(planted.check().problems_total, 1);
+        assert_eq!(fixture.check().problems_total, 1);
     }
 }
 
 #[test]
 fn a_value_ref_to_a_missing_segment_is_found() {
-    let planted = Planted::new();
-    let (key, entry, at, _) = planted.placed(true);
+    let fixture = Fixture::new();
+    let (key, entry, at, _) = fixture.find_value(true);
     let moved = IndexEntry {
         location: ValueLocation::At(ValueRef {
             segment: SegmentId::new(77),
@@ -347,11 +347,11 @@ fn a_value_ref_to_a_missing_segment_is_found() {
         }),
         ..entry
     };
-    planted.change(|index| WriteSet {
+    fixture.change(|index| WriteSet {
         entries: vec![(key, Some(moved))].into(),
         ..unchanged(index)
     });
-    let report = planted.check();
+    let report = fixture.check();
     assert!(
         report
             .problems
@@ -364,10 +364,10 @@ fn a_value_ref_to_a_missing_segment_is_found() {
 #[test]
 fn a_flipped_bit_in_a_value_is_named_by_file_and_offset() {
     for in_log in [true, false] {
-        let planted = Planted::new();
-        let (_, _, at, file) = planted.placed(in_log);
-        planted.flip(&file, at.offset + 60);
-        let report = planted.check();
+        let fixture = Fixture::new();
+        let (_, _, at, file) = fixture.find_value(in_log);
+        fixture.flip(&file, at.offset + 60);
+        let report = fixture.check();
         assert!(!report.is_sound());
         let named = report
             .problems
@@ -375,36 +375,36 @@ fn a_flipped_bit_in_a_value_is_named_by_file_and_offset() {
             .any(|p| p.file == file && p.offset == at.offset);
         assert!(named, "{} at {} not named: {report}", file.display(), at.offset);
         let mut out = Vec::new();
-        dump(planted.path(), DumpFormat::Text, &mut out).unwrap();
+        dump(fixture.path(), DumpFormat::Text, &mut out).unwrap();
         assert!(String::from_utf8(out).unwrap().contains("CORRUPTION"));
     }
 }
 
 #[test]
 fn an_index_ahead_of_its_log_is_found() {
-    let planted = Planted::new();
-    planted.change(|index| {
+    let fixture = Fixture::new();
+    fixture.change(|index| {
         let mut set = unchanged(index);
         set.state.applied = Some(id(1000));
         set
     });
-    let report = planted.check();
+    let report = fixture.check();
     assert_eq!(report.problems_total, 1, "{report}");
     assert!(report.problems[0].reason.contains("(I3)"), "{report}");
 }
 
 #[test]
 fn a_corrupt_index_table_is_found() {
-    let planted = Planted::new();
-    let dir = planted.path().join("store-2/index");
+    let fixture = Fixture::new();
+    let dir = fixture.path().join("store-2/index");
     let tables = fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path());
     let tables: Vec<_> = tables
         .filter(|path| path.extension().is_some_and(|ext| ext == "sst"))
         .collect();
     for table in &tables {
-        planted.flip(table, 40);
+        fixture.flip(table, 40);
     }
-    let problems = match check(planted.path()) {
+    let problems = match check(fixture.path()) {
         Ok(report) => report.problems,
         Err(OfflineError::Index(IndexError::Corruption { file, offset, reason })) => {
             vec![Problem { file, offset, reason }]
@@ -425,22 +425,22 @@ fn directories_without_a_stopped_node_are_rejected() {
         check(&empty.path().join("nowhere")),
         Err(OfflineError::DataDir(DataDirError::Io { .. }))
     ));
-    let planted = Planted::new();
-    let running = DataDir::open(planted.path()).unwrap();
-    let error = check(planted.path()).unwrap_err();
+    let fixture = Fixture::new();
+    let running = DataDir::open(fixture.path()).unwrap();
+    let error = check(fixture.path()).unwrap_err();
     assert!(
         matches!(error, OfflineError::DataDir(DataDirError::Locked { .. })),
         "{error}"
     );
     drop(running);
-    fs::remove_file(planted.path().join("CURRENT")).unwrap();
-    assert!(matches!(check(planted.path()), Err(OfflineError::NoNode { .. })));
+    fs::remove_file(fixture.path().join("CURRENT")).unwrap();
+    assert!(matches!(check(fixture.path()), Err(OfflineError::NoNode { .. })));
 }
 
 #[test]
 fn a_torn_tail_is_not_corruption_but_a_value_ref_into_it_is() {
-    let planted = Planted::new();
-    let log = planted.path().join("log");
+    let fixture = Fixture::new();
+    let log = fixture.path().join("log");
     let newest = fs::read_dir(&log)
         .unwrap()
         .map(|entry| entry.unwrap().path())
@@ -453,16 +453,16 @@ fn a_torn_tail_is_not_corruption_but_a_value_ref_into_it_is() {
     bytes.resize(offset, 0);
     bytes.extend_from_slice(&record);
     fs::write(&newest, bytes).unwrap();
-    let report = planted.check();
+    let report = fixture.check();
     assert!(report.is_sound() && report.log.torn_bytes > 0, "{report}");
     let segment = nezha_vlog::format::parse_segment_name(newest.file_name().unwrap()).unwrap();
-    planted.change(|index| {
+    fixture.change(|index| {
         let at = ValueRef {
             segment,
             offset: offset as u64,
             value_len: 60,
         };
-        let head = Entry {
+        let entry = Entry {
             log_id: id(140),
             payload: Payload::Command(Command::WithoutValues {
                 request: Bytes::new(),
@@ -474,10 +474,10 @@ fn a_torn_tail_is_not_corruption_but_a_value_ref_into_it_is() {
                 }],
             }),
         };
-        apply_entries(index, vec![head], &|_| 0).unwrap();
+        apply_entries(index, vec![entry], &|_| 0).unwrap();
         unchanged(index)
     });
-    let report = planted.check();
+    let report = fixture.check();
     assert!(
         report
             .problems

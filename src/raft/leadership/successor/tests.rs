@@ -82,7 +82,8 @@ fn voter(id: NodeId, words: &str) -> Voter {
         sync_cost_us: Some(0),
         ..Default::default()
     };
-    let (mut lag, mut round_trip) = (0, Duration::from_millis(1));
+    let mut lag = 0;
+    let mut round_trip = Duration::from_millis(1);
     for word in words.split_whitespace() {
         match word {
             "idle" => {}

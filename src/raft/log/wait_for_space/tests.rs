@@ -1,5 +1,5 @@
 //! Goal: no storage call of openraft fails on a full disk, because openraft would stop for good; see
-//! `full_disk`.
+//! `wait_for_space.rs`.
 //! Method: makes each call on a full disk, and checks that it returns, or waits until there is space.
 
 use std::sync::Arc;
@@ -70,7 +70,8 @@ fn the_state_machine_waits_for_space_if_it_needs_any() {
         builder.build_snapshot().await.unwrap();
         assert!(node.machine.get_current_snapshot().await.unwrap().is_some());
         let fs = node.fs.clone();
-        let (store, mut machine) = (node.store.clone(), node.machine);
+        let store = node.store.clone();
+        let mut machine = node.machine;
         let meta = sent.meta.clone();
         let installing = tokio::spawn(async move { machine.install_snapshot(&meta, staged).await });
         tokio::time::sleep(SHORT_WAIT).await;

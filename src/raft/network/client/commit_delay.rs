@@ -179,7 +179,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn entries_do_not_wait_for_a_batch_if_a_lagging_member_needs_them() {
-        let (delay, inflights) = (CommitDelay::default(), Arc::new(Inflights::new(u64::MAX)));
+        let delay = CommitDelay::default();
+        let inflights = Arc::new(Inflights::new(u64::MAX));
         let requests = stream::iter([request(0, 10, 30), request(10, 20, 30)]);
         let mut output = pin!(delay.clone().delay(2, requests, inflights.clone()));
         inflights.add(0, 64);

@@ -26,7 +26,7 @@ impl NetworkFactory {
             .is_some_and(|member| member.initialized)
     }
 
-    /// Requests the feature level and the free space of a member. Both are 0 if it does not respond.
+    /// Requests the state of a member with `Identify`. All fields have their defaults if it does not respond.
     pub(crate) async fn describe(&self, target: NodeId, node: &MemberAddrs) -> peer::IdentifyResponse {
         let addr = self.current_addr(target, node);
         self.identify(target, &addr).await.unwrap_or_default()

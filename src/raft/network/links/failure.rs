@@ -45,7 +45,7 @@ impl Cause {
 /// The error of a probe.
 #[derive(Debug, Clone)]
 pub struct Failure {
-    /// The class of the error.
+    /// The class of the error, which is a label in the log and in metrics.
     pub cause: Cause,
     /// The text of the error, for people to read.
     pub text: String,

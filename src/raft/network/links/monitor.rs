@@ -35,11 +35,21 @@ pub(crate) struct LinkMonitor {
     pub(in crate::network) links: Links,
 }
 
+/// The state of Raft that decides which members this one probes.
+struct RaftState {
+    membership: Arc<StoredMembership>,
+    is_leader: bool,
+}
+
 impl LinkMonitor {
     /// Starts and ends the probes as the members and their addresses change. Returns when Raft has stopped.
     pub(crate) async fn run(self) {
         let mut probes = BTreeMap::<(NodeId, String), JoinSet<()>>::new();
-        while let Some((membership, is_leader)) = self.raft_state() {
+        while let Some(RaftState {
+            membership,
+            is_leader,
+        }) = self.raft_state()
+        {
             let mut targets = BTreeMap::new();
             for (&id, node) in membership.nodes() {
                 if id != self.identity.node_id && (is_leader || is_voter(&membership, id)) {
@@ -58,14 +68,14 @@ impl LinkMonitor {
         }
     }
 
-    /// Returns the membership, and whether this member leads; `None` if Raft has stopped.
-    fn raft_state(&self) -> Option<(Arc<StoredMembership>, bool)> {
+    /// Returns `None` if Raft has stopped.
+    fn raft_state(&self) -> Option<RaftState> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
-        let state = (
-            metrics.membership_config.clone(),
-            metrics.state == ServerState::Leader,
-        );
+        let state = RaftState {
+            membership: metrics.membership_config.clone(),
+            is_leader: metrics.state == ServerState::Leader,
+        };
         metrics.running_state.is_ok().then_some(state)
     }
 
@@ -100,9 +110,9 @@ impl LinkMonitor {
                 continue;
             }
             // Opens the connection for entries, so that a voter that can win an election can also replicate.
-            let may_be_elected = self.raft_state().is_some_and(|(membership, is_leader)| {
-                !is_leader && is_voter(&membership, self.identity.node_id)
-            });
+            let may_be_elected = self
+                .raft_state()
+                .is_some_and(|state| !state.is_leader && is_voter(&state.membership, self.identity.node_id));
             if may_be_elected {
                 let call = self.connections.identify(id, &addr, ConnectionClass::Bulk);
                 let _ = timeout(self.links.response_wait(id), call).await;

@@ -29,20 +29,35 @@ pub(super) enum Probe {
 /// The link from this member to another one.
 #[derive(Debug, Clone)]
 pub struct LinkStatus {
-    /// Name of the other member.
+    /// Name of the other member in the membership.
     pub name: String,
-    /// The called peer address.
+    /// The peer address that the probes call, `host:port`. The membership may have an older one.
     pub addr: String,
-    /// Duration and last error of an outage. `None` if the link works, or has failed only briefly.
-    pub outage: Option<(Duration, Failure)>,
+    /// `None` if the link works, or has failed only briefly.
+    pub outage: Option<Outage>,
+}
+
+/// The current outage of a link.
+#[derive(Debug, Clone)]
+pub struct Outage {
+    /// Time since the first of the consecutive failed probes.
+    pub duration: Duration,
+    /// The last error on the open connection if that fails, and otherwise on a new connection.
+    pub failure: Failure,
+}
+
+/// The consecutive failures of one kind of probe.
+struct FailedProbes {
+    since: Instant,
+    last: Failure,
 }
 
 #[derive(Default)]
 struct Link {
     name: String,
     addr: String,
-    /// Start and last error of the consecutive failures of each kind of probe.
-    failures: BTreeMap<Probe, (Instant, Failure)>,
+    /// Contains only the kinds of probes that have failed the last time.
+    failures: BTreeMap<Probe, FailedProbes>,
     /// The logged cause of the current outage.
     reported: Option<Cause>,
     has_worked: bool,
@@ -61,17 +76,21 @@ struct Complaint {
 }
 
 impl Link {
-    fn outage(&self) -> Option<(Duration, Failure)> {
-        let since = self.failures.values().map(|(since, _)| *since).min()?;
-        let (_, failure) = self.failures.values().next()?;
-        Some((since.elapsed(), failure.clone()))
+    fn outage(&self) -> Option<Outage> {
+        let since = self.failures.values().map(|failed| failed.since).min()?;
+        let failed = self.failures.values().next()?;
+        Some(Outage {
+            duration: since.elapsed(),
+            failure: failed.last.clone(),
+        })
     }
 
     /// Logs the outage once it has lasted, and again if a misconfiguration turns out to be its cause.
     fn report(&mut self, timing: Timing) {
-        let Some((duration, Failure { cause, text })) = self.outage() else {
+        let Some(Outage { duration, failure }) = self.outage() else {
             return;
         };
+        let Failure { cause, text } = failure;
         let is_due = match self.reported {
             Some(logged) => cause != logged && cause.is_misconfiguration(),
             None if self.has_worked || cause.is_misconfiguration() => duration >= timing.outage(),
@@ -149,7 +168,7 @@ impl Links {
             // New connections have probably recovered too. If not, their next probe fails again.
             link.failures.clear();
         }
-        if let Some((duration, _)) = outage
+        if let Some(Outage { duration, .. }) = outage
             && link.failures.is_empty()
             && link.reported.take().is_some()
         {
@@ -177,8 +196,8 @@ impl Links {
             let since = link
                 .failures
                 .get(&probe)
-                .map_or_else(Instant::now, |(since, _)| *since);
-            link.failures.insert(probe, (since, failure));
+                .map_or_else(Instant::now, |failed| failed.since);
+            link.failures.insert(probe, FailedProbes { since, last: failure });
             link.complaint.take_if(|_| probe == Probe::Open);
             link.report(self.timing);
         }

@@ -151,7 +151,8 @@ impl TestMember {
                 std::future::pending::<()>().await;
             }
         };
-        let (arrived, mut ended) = (self.arrived.clone(), Some(ended));
+        let arrived = self.arrived.clone();
+        let mut ended = Some(ended);
         let mut seen = 0;
         let parts = parts.map(move |part| {
             let mut part = part?;

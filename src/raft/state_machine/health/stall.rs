@@ -155,7 +155,8 @@ mod tests {
 
     /// Returns the first stall within an hour, and its second. `change` runs before each check.
     fn first_stall(mut sample: Sample, change: impl Fn(&mut Sample)) -> Option<(ApplyStall, u64)> {
-        let (mut detector, timing) = (StallDetector::default(), Timing::default());
+        let mut detector = StallDetector::default();
+        let timing = Timing::default();
         let times = (1..).map(|check| (timing.health_interval() * check).as_secs());
         times.take_while(|second| *second < 3600).find_map(|second| {
             change(&mut sample);
@@ -215,7 +216,8 @@ mod tests {
 
     #[test]
     fn progress_ends_a_stall_at_once() {
-        let (mut detector, mut sample) = (StallDetector::default(), follower(20, 20));
+        let mut detector = StallDetector::default();
+        let mut sample = follower(20, 20);
         assert!((0..100).any(|_| detector.check(&sample, Timing::default()).is_some()));
         sample.applied += 1;
         assert_eq!(detector.check(&sample, Timing::default()), None);

@@ -92,7 +92,8 @@ impl AuthHandler {
         request: AuthUserAddRequest,
         call: CallContext,
     ) -> Result<AuthUserAddResponse, CallError> {
-        let (name, mut hash) = (request.name, None);
+        let name = request.name;
+        let mut hash = None;
         if !request.options.unwrap_or_default().no_password {
             hash = Some(
                 self.passwords
@@ -171,16 +172,15 @@ impl AuthHandler {
             user_id: user.0,
             login_revision,
         };
-        let (header, token) = (
-            Some(self.responder.local_etcd_header()),
-            self.authorizer.tokens.issue(&key, caller),
-        );
+        let header = Some(self.responder.local_etcd_header());
+        let token = self.authorizer.tokens.issue(&key, caller);
         Ok(AuthenticateResponse { header, token })
     }
 
     pub async fn status(&self, _: AuthStatusRequest, call: CallContext) -> Reply<AuthStatusResponse> {
         self.read(call, |header, state| {
-            let (enabled, auth_revision) = (state.settings.enabled, state.settings.revision);
+            let enabled = state.settings.enabled;
+            let auth_revision = state.settings.revision;
             Ok(AuthStatusResponse {
                 header,
                 enabled,

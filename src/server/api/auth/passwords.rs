@@ -157,7 +157,8 @@ impl Passwords {
         hash: Secret,
         call: &CallContext,
     ) -> Result<bool, CallError> {
-        let (AuthenticateRequest { name, password }, host) = (login, call.account.host());
+        let AuthenticateRequest { name, password } = login;
+        let host = call.account.host();
         // With a short deadline, a client could test whether bcrypt runs, and so whether a user exists.
         let until = Instant::now() + QUEUE_WAIT;
         let short_name = format!("{name:.NAME_BYTES_MAX$}");
@@ -174,7 +175,8 @@ impl Passwords {
             sleep(FAILURE_DELAY).await;
             return Ok(false);
         }
-        let (started, source) = (Instant::now(), self.digest(&[source.as_bytes()]));
+        let started = Instant::now();
+        let source = self.digest(&[source.as_bytes()]);
         let mistakes = self.failures.lock().get(&source).copied().unwrap_or(0);
         let queue = (host, mistakes >= MISTAKES_MAX);
         let mut locks = DelayedRelease(Some([connection_lock, name_lock]));

@@ -28,7 +28,8 @@ impl<'a> EtcdFile<'a> {
         mut sorter: Sorter,
         before_run: impl Fn(&Sorter) -> io::Result<()>,
     ) -> io::Result<Self> {
-        let (mut value_bytes_max, mut result) = (0, Ok(()));
+        let mut value_bytes_max = 0;
+        let mut result = Ok(());
         let mut push = |key: Bytes, entry: IndexEntry| {
             if sorter.is_full() {
                 before_run(&sorter)?;

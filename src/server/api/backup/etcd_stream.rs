@@ -55,7 +55,8 @@ pub(super) async fn start(
         .wait_for("other snapshots and hashes of this connection", slot)
         .await?;
     catch_up(&transfers.responder, readiness, &call).await?;
-    let (account, sorted_bytes) = (call.account, AtomicU64::new(0));
+    let account = call.account;
+    let sorted_bytes = AtomicU64::new(0);
     let export = Arc::new(Export {
         transfers,
         account,
@@ -82,7 +83,8 @@ pub(super) async fn start(
 /// Waits until this member has all acknowledged writes. As in etcd, a member without a majority continues,
 /// because operators then need its data most.
 async fn catch_up(responder: &Responder, readiness: &Readiness, call: &CallContext) -> Result<(), CallError> {
-    let (now, mut attempt) = (Instant::now(), call.clone());
+    let now = Instant::now();
+    let mut attempt = call.clone();
     attempt.deadline = now + call.deadline.saturating_duration_since(now) / 2;
     while let Err(error) = readiness.wait_readable(false, &attempt).await {
         let has_leader = responder.leader_info().leader.is_some();
@@ -154,9 +156,11 @@ impl Export {
         let Self {
             transfers, account, ..
         } = &**self;
-        let (executor, this) = (transfers.store.executor(), self.clone());
+        let executor = transfers.store.executor();
+        let this = self.clone();
         let (mut out, mut chunks) = ChunkWriter::new(executor.clone(), BLOB_BYTES);
-        let ((measured_tx, measured), (end_tx, end)) = (oneshot::channel(), oneshot::channel());
+        let (measured_tx, measured) = oneshot::channel();
+        let (end_tx, end) = oneshot::channel();
         executor.spawn_detached(move || {
             let _ = end_tx.send(this.write(sorting, pin, measured_tx, &mut out));
             drop(memory);
@@ -169,7 +173,8 @@ impl Export {
                 "snapshot exceeds etcd's recommended 8 GiB; prefer `kvctl backup` for backups"
             );
         }
-        let (mut remaining_bytes, mut limits) = (bytes, transfers.raft.transfer_limits());
+        let mut remaining_bytes = bytes;
+        let mut limits = transfers.raft.transfer_limits();
         while let Some(blob) = chunks.recv().await {
             let blob = blob.map_err(|error| transfers.export_error(error))?;
             let len = blob.len() as u64;
@@ -229,7 +234,8 @@ impl Export {
         let mut file = EtcdFile::sort(&*view, sorter, before_run)?;
         let layout = file.measure(|| measured.is_closed())?;
         drop(sorting);
-        let (account, bytes) = (self.account.clone(), file.value_bytes_max as u64);
+        let account = self.account.clone();
+        let bytes = file.value_bytes_max as u64;
         let until = Instant::now() + IDLE_TIMEOUT;
         let handle = pin.handle();
         let acquired = store.executor().block_on(async move {

@@ -24,7 +24,7 @@ use crate::api::readers::Readers;
 use crate::gate::call_context::CallContext;
 use crate::memory::{Admitted, Reply};
 use crate::node_state::{Readiness, Responder};
-use transfer::CHUNK_BYTES;
+use transfer::{CHUNK_BYTES, StartedTransfer};
 
 pub use transfer::Transfers;
 
@@ -57,7 +57,8 @@ impl BackupHandler {
         call: CallContext,
     ) -> Result<GetPositionResponse, CallError> {
         let time_ms = self.catch_up(&call).await?;
-        let (header, log) = (self.responder.local_header(), self.store.log());
+        let header = self.responder.local_header();
+        let log = self.store.log();
         let position = log_position(&self.store.index().state(), header.cluster_id, time_ms);
         // The term differs if all members were started from older copies of their disks.
         let is_in_log = |after: &LogPosition| {
@@ -93,9 +94,9 @@ impl BackupHandler {
             return Ok(Admitted(response, Some(permit)));
         }
         let time_ms = self.catch_up(&call).await?;
-        let (transfer_id, state) = self.transfers.start().await?;
+        let StartedTransfer { id, state } = self.transfers.start().await?;
         let response = ReadSnapshotResponse {
-            transfer_id,
+            transfer_id: id,
             position: Some(log_position(&state, header.cluster_id, time_ms)),
             estimated_bytes: state.live_bytes + state.keys * FRAME_OVERHEAD_BYTES + state.history.bytes(),
             header: Some(header),
@@ -114,7 +115,9 @@ impl BackupHandler {
         // A member that replays its log may not have applied the users yet.
         self.readiness.check_local_read()?;
         let permit = call.reserve(CHUNK_BYTES as u64).await?;
-        let (responder, store, first) = (self.responder.clone(), self.store.clone(), request.first_index);
+        let responder = self.responder.clone();
+        let store = self.store.clone();
+        let first = request.first_index;
         let read = self.readers.run(&call, move || {
             let end = request.last_index.min(last_applied_in_log(&store)) + 1;
             let read = store.log().entries(first..end, CHUNK_BYTES as u64);

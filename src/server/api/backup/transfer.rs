@@ -30,8 +30,16 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time that a request waits for its chunk.
 const CHUNK_WAIT: Duration = Duration::from_secs(2);
 
-/// The offset of a chunk, and the receiver of the response.
+/// The offset of a chunk, and the channel for the response.
 type ChunkRequest = (u64, oneshot::Sender<Result<ReadSnapshotResponse, CallError>>);
+
+/// A transfer that has pinned its state, and waits for requests.
+pub(super) struct StartedTransfer {
+    /// The `transfer_id` with which the client requests the chunks. Random, and never 0.
+    pub id: u64,
+    /// The state that the snapshot contains.
+    pub state: AppliedState,
+}
 
 /// The running transfers of a member.
 pub struct Transfers {
@@ -63,17 +71,20 @@ impl Transfers {
         }
     }
 
-    /// Pins the current state, and returns it with the id of its transfer. Errors: OVERLOADED.
-    pub(super) async fn start(self: &Arc<Self>) -> Result<(u64, AppliedState), CallError> {
+    /// Pins the current state, and starts to export it. Errors: OVERLOADED.
+    pub(super) async fn start(self: &Arc<Self>) -> Result<StartedTransfer, CallError> {
         let slot = self.slots.clone().try_acquire_owned().map_err(|_| {
             let what = format!("{TRANSFERS_MAX} backups are reading snapshots");
             errors::overloaded(&self.responder.name, &what, IDLE_TIMEOUT)
         })?;
-        let (id, (sender, mut requests)) = (rand::random_range(1..=u64::MAX), mpsc::channel(1));
+        let id = rand::random_range(1..=u64::MAX);
+        let (sender, mut requests) = mpsc::channel(1);
         self.by_id.lock().insert(id, sender);
-        let (super_version, executor) = (self.store.super_version(), self.store.executor());
+        let super_version = self.store.super_version();
+        let executor = self.store.executor();
         let (out, chunks) = ChunkWriter::new(executor.clone(), CHUNK_BYTES);
-        let ((state_tx, state), (hash_tx, hash)) = (oneshot::channel(), oneshot::channel());
+        let (state_tx, state) = oneshot::channel();
+        let (hash_tx, hash) = oneshot::channel();
         let pin = self.store.reader_pins().register("backup");
         let handle = pin.handle();
         executor.spawn_detached(move || {
@@ -93,19 +104,17 @@ impl Transfers {
                 tracing::warn!(reason = error.message, "aborted the snapshot of a backup");
             }
             let repeat_end = async {
-                while let Some((_, responder)) = requests.recv().await {
-                    let _ = responder.send(end.clone());
+                while let Some((_, response_tx)) = requests.recv().await {
+                    let _ = response_tx.send(end.clone());
                 }
             };
             let _ = timeout(IDLE_TIMEOUT, repeat_end).await;
             this.by_id.lock().remove(&id);
         });
-        Ok((
-            id,
-            state
-                .await
-                .map_err(|_| self.aborted("reading the index failed"))?,
-        ))
+        let state = state
+            .await
+            .map_err(|_| self.aborted("reading the index failed"))?;
+        Ok(StartedTransfer { id, state })
     }
 
     /// Returns a response without its header. Errors: INVALID_STATE, INVALID_REQUEST, DATA_CORRUPT.
@@ -158,7 +167,7 @@ impl Transfers {
         let mut next_chunk_at = std::time::Instant::now();
         // The client requests this response again after a lost connection.
         let (mut last, mut last_offset) = (ReadSnapshotResponse::default(), 0);
-        while let Ok(Some((offset, responder))) = timeout(IDLE_TIMEOUT, requests.recv()).await {
+        while let Ok(Some((offset, response_tx))) = timeout(IDLE_TIMEOUT, requests.recv()).await {
             if offset == last_offset + last.chunk.len() as u64 {
                 (last, last_offset) = (ReadSnapshotResponse::default(), offset);
                 let next = timeout(CHUNK_WAIT, async {
@@ -182,7 +191,7 @@ impl Transfers {
                 }
             }
             let wrong_offset = || errors::invalid_request("offset", "is not that of the next chunk");
-            let _ = responder.send(
+            let _ = response_tx.send(
                 (offset == last_offset)
                     .then(|| last.clone())
                     .ok_or_else(wrong_offset),

@@ -28,7 +28,7 @@ pub struct EtcdCluster {
 }
 
 impl EtcdCluster {
-    /// Returns the members.
+    /// Returns the members. For a linearizable request, a majority first confirms this leader.
     pub async fn member_list(
         &self,
         request: MemberListRequest,
@@ -65,7 +65,7 @@ impl EtcdCluster {
         })
     }
 
-    /// Removes a member.
+    /// Removes a member unless it is the only voter, and returns the remaining ones.
     pub async fn member_remove(
         &self,
         request: MemberRemoveRequest,

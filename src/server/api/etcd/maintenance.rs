@@ -82,7 +82,7 @@ impl EtcdMaintenance {
             .status(v1::StatusRequest::default(), call)
             .await?;
         let metrics = self.raft.metrics();
-        let leader = metrics.leader.map_or(0, |(id, _)| id);
+        let leader = metrics.leader.map_or(0, |leader| leader.id);
         let mut alarms = self.store.alarms().active.clone();
         self.maintenance.add_local_alarms(&mut alarms);
         // In the text format of protobuf, as in etcd.

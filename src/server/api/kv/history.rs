@@ -31,7 +31,8 @@ impl KvHandler {
         request: GetRequest,
         call: &CallContext,
     ) -> Result<KeyRead, CallError> {
-        let (key, revision) = (request.key.clone(), request.revision);
+        let key = request.key.clone();
+        let revision = request.revision;
         let read = self.read_at(revision, call, move |view, revision| {
             HistoryReader::new(view).get(&key, revision)
         });
@@ -50,7 +51,7 @@ impl KvHandler {
         }
     }
 
-    /// Lists the versions of a key.
+    /// Returns one page of the versions of a key, without their values.
     pub async fn versions(&self, request: VersionsRequest, call: CallContext) -> Reply<VersionsResponse> {
         validate::key(&request.key)?;
         self.readiness.read_point(false, &call).await?;
@@ -113,7 +114,8 @@ impl KvHandler {
         read: impl FnOnce(&dyn IndexView, u64) -> Result<T, IndexError> + Send + 'static,
     ) -> Result<(Arc<SuperVersion>, T), CallError> {
         self.readiness.check_applied(revision)?;
-        let (super_version, responder) = (self.store.super_version(), self.responder.clone());
+        let super_version = self.store.super_version();
+        let responder = self.responder.clone();
         let read = self.readers.run(call, move || {
             let failed = |error: IndexError| responder.store_error(&error.into());
             let result = super_version.index().with_view(|view| {

@@ -28,7 +28,8 @@ impl KvHandler {
         call: CallContext,
     ) -> Result<ImportResponse, CallError> {
         self.validate_import(&request, leases_max)?;
-        let (id, step) = (request.id, request.step());
+        let id = request.id;
+        let step = request.step();
         let token_key = (step == ImportStep::Finish).then(|| self.token_keys.generate());
         // Copies, so that the values are freed with the request.
         let keys = Vec::from_iter(request.keys.iter().map(|pair| Bytes::copy_from_slice(&pair.key)));
@@ -114,7 +115,8 @@ fn require(condition: bool, field: &str, problem: &str) -> Result<(), CallError>
 
 /// Returns the hash of `keys` as the index and the files have them. Blocking. Memory: one value.
 fn read_back(super_version: &SuperVersion, keys: Vec<Bytes>) -> Result<Bytes, StoreError> {
-    let (entries, mut hash) = (super_version.index().multi_get(&keys)?, KeysHash::default());
+    let entries = super_version.index().multi_get(&keys)?;
+    let mut hash = KeysHash::default();
     for (key, entry) in keys.into_iter().zip(entries) {
         if let Some(entry) = entry {
             // `read_local` would take the value from the entry cache, and decode the whole batch for it.

@@ -26,13 +26,12 @@ const THREADS_MAX: usize = 64;
 /// The entry of a key, and the SuperVersion from which it comes.
 pub type LookupResult = Result<Option<(Arc<SuperVersion>, IndexEntry)>, StoreError>;
 
-/// A waiting lookup.
 struct Lookup {
     key: Bytes,
     result: oneshot::Sender<LookupResult>,
 }
 
-/// Queue of lookups.
+/// Passes the lookups of all connections to blocking threads, in batches.
 pub struct IndexLookups {
     queue: mpsc::UnboundedSender<Lookup>,
 }
@@ -66,14 +65,16 @@ async fn distribute(store: Arc<Store>, mut waiting: mpsc::UnboundedReceiver<Look
         {
             return;
         }
-        let (store, nanos_per_key) = (store.clone(), nanos_per_key.clone());
+        let store = store.clone();
+        let nanos_per_key = nanos_per_key.clone();
         let executor = store.executor().clone();
         // The thread sends each result to the caller, so its join handle is not needed.
         drop(executor.spawn_blocking(move || {
             let _thread = thread;
             // Skip lookups whose callers have timed out.
             batch.retain(|lookup| !lookup.result.is_closed());
-            let (start, keys) = (Instant::now(), batch.len() as u64);
+            let start = Instant::now();
+            let keys = batch.len() as u64;
             if keys == 0 {
                 return;
             }

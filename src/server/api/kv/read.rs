@@ -53,15 +53,15 @@ impl KeyRead {
         }
     }
 
-    fn found(revision: u64, about: KeyMetadata, value: Bytes, permit: Option<Permit>) -> KeyRead {
+    fn found(revision: u64, metadata: KeyMetadata, value: Bytes, permit: Option<Permit>) -> KeyRead {
         KeyRead {
             // The key may have been written since.
-            revision: revision.max(about.mod_revision),
+            revision: revision.max(metadata.mod_revision),
             response: GetResponse {
                 header: None,
                 found: true,
                 value,
-                metadata: Some(about),
+                metadata: Some(metadata),
             },
             permit,
         }
@@ -76,7 +76,8 @@ impl KvHandler {
     pub async fn get(&self, request: GetRequest, call: CallContext) -> Reply<GetResponse> {
         let is_stale = validate::get(&request)?;
         let revision = self.readiness.read_point(is_stale, &call).await?;
-        let (confirmed, super_version) = (Instant::now(), self.store.super_version());
+        let confirmed = Instant::now();
+        let super_version = self.store.super_version();
         let mut read = if request.revision != 0 {
             Box::pin(self.get_past(request, &call)).await?
         } else {
@@ -116,9 +117,14 @@ impl KvHandler {
         let Some(entry) = found else {
             return Ok(TryRead::Done(KeyRead::absent(revision)));
         };
-        let about = metadata(&entry);
+        let metadata = metadata(&entry);
         if request.keys_only {
-            return Ok(TryRead::Done(KeyRead::found(revision, about, Bytes::new(), None)));
+            return Ok(TryRead::Done(KeyRead::found(
+                revision,
+                metadata,
+                Bytes::new(),
+                None,
+            )));
         }
         let bytes = entry.value_len() as u64;
         let mut permit = None;
@@ -130,7 +136,7 @@ impl KvHandler {
         }
         let value = super_version.try_read(&entry, &request.key);
         Ok(match value.map_err(|error| self.responder.store_error(&error))? {
-            Some(value) => TryRead::Done(KeyRead::found(revision, about, value, permit)),
+            Some(value) => TryRead::Done(KeyRead::found(revision, metadata, value, permit)),
             None => TryRead::Blocked(Some(entry)),
         })
     }
@@ -152,9 +158,9 @@ impl KvHandler {
         let Some((super_version, entry)) = found else {
             return Ok(KeyRead::absent(revision));
         };
-        let about = metadata(&entry);
+        let metadata = metadata(&entry);
         if request.keys_only {
-            return Ok(KeyRead::found(revision, about, Bytes::new(), None));
+            return Ok(KeyRead::found(revision, metadata, Bytes::new(), None));
         }
         let bytes = entry.value_len() as u64;
         let mut permit = None;
@@ -171,7 +177,7 @@ impl KvHandler {
                 read.await?.map_err(|error| self.responder.store_error(&error))?
             }
         };
-        Ok(KeyRead::found(revision, about, value, permit))
+        Ok(KeyRead::found(revision, metadata, value, permit))
     }
 
     /// Looks up a key whose part of the index is not in memory.

@@ -136,7 +136,8 @@ impl KvHandler {
         };
         // A graceful stop waits for the permit of the request.
         call.permit = None;
-        let (this, (queue, messages)) = (self.clone(), mpsc::channel(1));
+        let this = self.clone();
+        let (queue, messages) = mpsc::channel(1);
         let task = spawn_isolated(async move {
             let mut sent_key = plan.options.resume_key.clone();
             let handle = plan.pin.handle();
@@ -172,7 +173,8 @@ impl KvHandler {
         queue: &mpsc::Sender<Vec<MessagePart>>,
         sent_key: &mut Bytes,
     ) -> Result<(), CallError> {
-        let (kv, account) = (self.clone(), call.account.clone());
+        let kv = self.clone();
+        let account = call.account.clone();
         let start = move |is_canceled: &dyn Fn() -> bool| RunningScan::start(kv, account, plan, is_canceled);
         let mut scan = self.readers.run_reserved(start).await??;
         loop {
@@ -267,7 +269,8 @@ impl RunningScan {
 
     fn read_message(&mut self, is_canceled: &dyn Fn() -> bool) -> Result<(), CallError> {
         // Copies a short value while it is still in the processor cache.
-        let (mut rows, mut shared_bytes) = (ChunkEncoder::new(usize::MAX, COPIED_BYTES_MAX), 0);
+        let mut rows = ChunkEncoder::new(usize::MAX, COPIED_BYTES_MAX);
+        let mut shared_bytes = 0;
         let rest = self
             .cursor
             .read_piece(self.kv.scan_chunk_bytes, is_canceled, |pair, value_bytes| {
@@ -282,10 +285,8 @@ impl RunningScan {
                 }
             });
         self.rest = rest.map_err(|error| self.kv.responder.store_error(&error))?;
-        let (done, more) = (
-            !matches!(self.rest, Rest::Rows { .. }),
-            self.rest == Rest::BeyondLimit,
-        );
+        let done = !matches!(self.rest, Rest::Rows { .. });
+        let more = self.rest == Rest::BeyondLimit;
         let parts = match self.plan.range_stream {
             Some(_) if done => {
                 rows.finish_nested_message(RANGE_RESPONSE_FIELD, &self.summary(more, is_canceled)?)
@@ -310,7 +311,8 @@ impl RunningScan {
 
     /// Returns the fields that only the last message of a `RangeStream` has.
     fn summary(&self, more: bool, is_canceled: &dyn Fn() -> bool) -> Result<RangeResponse, CallError> {
-        let (responder, view) = (&self.kv.responder, self.view.view());
+        let responder = &self.kv.responder;
+        let view = self.view.view();
         let count = match &self.plan.range_stream {
             // Kubernetes makes one call for each page of a list. Without the cache, each would visit all
             // later keys.

@@ -16,7 +16,7 @@ pub fn key(key: &[u8]) -> Result<(), CallError> {
     Ok(())
 }
 
-/// Checks the length of a value.
+/// Checks that a value has at most `value_bytes_max` bytes. It may be empty.
 pub fn value(value: &[u8], value_bytes_max: u64) -> Result<(), CallError> {
     if value.len() as u64 > value_bytes_max {
         return Err(errors::value_too_large(value.len(), value_bytes_max as usize));

@@ -53,7 +53,7 @@ impl KvHandler {
         Ok(command::delete(call.author(), &delete.key, precondition))
     }
 
-    /// Writes one key.
+    /// Writes one key if its precondition holds. Returns after apply.
     pub async fn put(&self, put: PutRequest, call: CallContext) -> Result<PutResponse, CallError> {
         let command = self.put_command(put, &call)?;
         let result = self.proposer.write(command, call).await?;
@@ -63,7 +63,7 @@ impl KvHandler {
         ))
     }
 
-    /// Deletes one key.
+    /// Deletes one key if its precondition holds. Returns after apply.
     pub async fn delete(
         &self,
         delete: DeleteRequest,

@@ -121,7 +121,8 @@ impl LeaseHandler {
     /// Returns for each lease whether the caller may renew it. Uses no reader thread, because the leases
     /// would expire behind long reads.
     async fn may_renew(&self, ids: Vec<i64>, call: &CallContext) -> Result<Vec<bool>, CallError> {
-        let (store, caller) = (self.store.clone(), call.caller);
+        let store = self.store.clone();
+        let caller = call.caller;
         if store.auth().is_root(caller) {
             return Ok(vec![true; ids.len()]);
         }
@@ -135,7 +136,8 @@ impl LeaseHandler {
         let caller_waits = Arc::new(());
         let waiting = Arc::downgrade(&caller_waits);
         let checking = self.store.executor().spawn_blocking(move || {
-            let (_slots, super_version) = (slots, store.super_version());
+            let _slots = slots;
+            let super_version = store.super_version();
             let mut rows = SystemBatch::new(super_version.index());
             // All checks read this view.
             rows.view()?;
@@ -164,7 +166,8 @@ impl LeaseHandler {
         read: impl FnOnce(&dyn IndexView, &mut MayAccess<'_>) -> Result<T, IndexError> + Send + 'static,
     ) -> Result<T, CallError> {
         self.wait_loaded(call).await?;
-        let (store, caller) = (self.store.clone(), call.caller);
+        let store = self.store.clone();
+        let caller = call.caller;
         let read = move |is_canceled: &dyn Fn() -> bool| {
             let super_version = store.super_version();
             let mut rows = SystemBatch::new(super_version.index());
@@ -311,7 +314,8 @@ impl LeaseHandler {
         let id = request.id;
         self.readiness.confirm_leader(call.deadline).await?;
         let mut lease = self.view(&call, move |view, _| view.lease(id)).await?;
-        let (mut keys, mut permit) = (Vec::new(), None);
+        let mut keys = Vec::new();
+        let mut permit = None;
         if let Some(found) = lease.filter(|lease| request.keys && lease.keys > 0) {
             let bytes = found.key_bytes + found.keys * ITEM_BYTES;
             permit = Some(call.reserve(bytes).await?);
@@ -341,7 +345,8 @@ impl LeaseHandler {
         let bytes = self.lessor.lease_count() as u64 * ITEM_BYTES;
         let permit = call.reserve(bytes).await?;
         let lessor = self.lessor.clone();
-        let (is_root, user_id) = (self.store.auth().is_root(call.caller), call.caller.user_id);
+        let is_root = self.store.auth().is_root(call.caller);
+        let user_id = call.caller.user_id;
         let read = move |view: &dyn IndexView, may: &mut MayAccess<'_>| {
             let mut leases = Vec::new();
             for (id, lease) in view.leases()? {

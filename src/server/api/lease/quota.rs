@@ -88,7 +88,8 @@ impl LeaseQuota {
         if counters.len() > 3 * count + 1024 {
             counters.retain(|_, counter| references(counter) > 0);
         }
-        let (count, limit) = (count as u64 + references(&self.pending), self.leases_max);
+        let count = count as u64 + references(&self.pending);
+        let limit = self.leases_max;
         let free = limit.saturating_sub(count);
         let mut counter_of = |address: &str| counters.entry(address.to_owned()).or_default().clone();
         let admit = |counter: Arc<()>, name: &str, divisor: u64| {
@@ -139,7 +140,8 @@ mod tests {
     /// Regression: a client that connected again after each refusal took all leases.
     #[test]
     fn neither_a_connection_nor_a_host_takes_all_leases() {
-        let (quota, mut leases) = (LeaseQuota::new(1600), Vec::new());
+        let quota = LeaseQuota::new(1600);
+        let mut leases = Vec::new();
         let counts = ["10.0.0.1:1", "10.0.0.1:2", "10.0.0.1:3", "10.0.0.2:1"]
             .map(|from| grant_all(&quota, &mut leases, from, LONG_TTL));
         assert_eq!(counts, [1400, 100, 8, 67]);
@@ -149,7 +151,8 @@ mod tests {
 
     #[test]
     fn a_host_that_uses_all_its_reserves_does_not_block_another_host() {
-        let (quota, mut leases) = (LeaseQuota::new(1600), Vec::new());
+        let quota = LeaseQuota::new(1600);
+        let mut leases = Vec::new();
         for port in 1..1000 {
             grant_all(&quota, &mut leases, &format!("10.0.0.1:{port}"), SESSION_TTL_MAX);
         }

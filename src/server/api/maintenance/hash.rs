@@ -44,7 +44,8 @@ impl Hasher {
             .await?;
         let thread = call.account.acquire_thread(call.deadline).await?;
         let (sender, hashed) = oneshot::channel();
-        let (store, deadline) = (self.store.clone(), call.deadline);
+        let store = self.store.clone();
+        let deadline = call.deadline;
         self.store.executor().spawn_detached(move || {
             let _permits = (slot, thread);
             let result = store.hash(&hash_options, &mut || {

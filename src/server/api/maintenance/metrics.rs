@@ -53,7 +53,7 @@ impl NodeMetrics {
         let gauges = GaugeVec::new(opts, &["peer", "cause"]).expect("the names are valid");
         for link in links {
             let (seconds, cause) = match link.outage {
-                Some((duration, failure)) => (duration.as_secs_f64(), failure.cause.label()),
+                Some(outage) => (outage.duration.as_secs_f64(), outage.failure.cause.label()),
                 None => (0.0, "none"),
             };
             gauges
@@ -213,7 +213,8 @@ impl MaintenanceHandler {
         let store = &self.store;
         let index = store.index();
         let state = index.state();
-        let (disk_bytes, disk) = (store.disk_bytes()?, store.disk_space()?);
+        let disk_bytes = store.disk_bytes()?;
+        let disk = store.disk_space()?;
         let reserve_bytes = self.gc.write_controller().disk().reserve_bytes;
         self.backup_metrics(to);
         to.gauge(
@@ -343,10 +344,8 @@ impl MaintenanceHandler {
 }
 
 fn gc_metrics(to: &mut NodeMetrics, status: &GcStatusResponse) {
-    let (history, space) = (
-        status.history.unwrap_or_default(),
-        status.space.clone().unwrap_or_default(),
-    );
+    let history = status.history.unwrap_or_default();
+    let space = status.space.clone().unwrap_or_default();
     to.gauge(
         "etcd_debugging_mvcc_compact_revision",
         "Oldest revision that can be read.",

@@ -123,7 +123,7 @@ impl MaintenanceHandler {
         let disk = health.disk_hang.or(health.file_error);
         let stall = health.apply_stall.map(|stall| stall.to_string());
         let write_error = self.proposer.write_error();
-        let write_error = write_error.map_or_else(String::new, |status| status.message);
+        let write_error = write_error.map_or_else(String::new, |error| error.message);
         vec![
             HealthCheck::new("serializable_read", Affects::Reads, not_ready.to_owned()),
             HealthCheck::new("data_corruption", Affects::Reads, corruption.to_owned()),
@@ -162,7 +162,7 @@ impl MaintenanceHandler {
         self.raft.metrics().is_read_replica(self.responder.node_id)
     }
 
-    /// Whether this member is a learner.
+    /// Whether this member has the Raft role learner, and so does not vote.
     pub fn is_learner(&self) -> bool {
         self.raft.metrics().role == ServerState::Learner
     }
@@ -188,7 +188,7 @@ impl MaintenanceHandler {
                 }
                 return status;
             }
-            Ok(Err(status)) => status.message,
+            Ok(Err(error)) => error.message,
             Err(_) => "no response from the leader".to_owned(),
         };
         StatusResponse {
@@ -209,7 +209,7 @@ impl MaintenanceHandler {
             read_error: confirmed.err().map_or_else(String::new, |_| {
                 "no majority confirms that this member is the leader".to_owned()
             }),
-            write_error: write_error.map_or_else(String::new, |status| status.message),
+            write_error: write_error.map_or_else(String::new, |error| error.message),
             slow_commit: self.slow_commit(),
             ..StatusResponse::default()
         })
@@ -227,9 +227,9 @@ impl MaintenanceHandler {
 pub struct HealthCheck {
     /// Name in `/readyz?verbose`.
     pub name: &'static str,
-    /// What the problem affects.
+    /// Decides which probes fail if there is a problem.
     pub affects: Affects,
-    /// Empty if there is none.
+    /// Text for the operator; empty if the check has passed.
     pub problem: String,
 }
 
@@ -284,9 +284,11 @@ impl MaintenanceHandler {
                 ..StatusResponse::default()
             }
         };
-        let (metrics, health) = (self.raft.metrics(), self.raft.health());
+        let metrics = self.raft.metrics();
+        let health = self.raft.health();
         let index = self.store.index();
-        let (state, cache) = (index.state(), index.cache_stats());
+        let state = index.state();
+        let cache = index.cache_stats();
         let store = self.store.clone();
         let sizes = self
             .readers
@@ -302,15 +304,15 @@ impl MaintenanceHandler {
         let disk_bytes = used.map_err(|e| unmeasured(&e))?;
         let disk = free.map_err(|e| unmeasured(&e))?;
         let broken_links = self.raft.links().into_iter().filter_map(|link| {
-            let (duration, failure) = link.outage?;
+            let outage = link.outage?;
             // kvctl 0.2.0 recognises the member by the start of this text.
             let text = format!(
                 "{} ({}) has been unreachable from {} for {} s: {}",
                 link.name,
                 link.addr,
                 self.responder.name,
-                duration.as_secs(),
-                failure.text
+                outage.duration.as_secs(),
+                outage.failure.text
             );
             Some((text, link.name))
         });

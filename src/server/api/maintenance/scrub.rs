@@ -18,7 +18,8 @@ impl MaintenanceHandler {
         let marks = self.store.marks();
         let is_root = self.store.auth().is_root(call.caller);
         let describe = |found: nezha_store::CorruptFile| {
-            let (is_of_index, missing) = (marks.is_of_index(&found), found.missing);
+            let is_of_index = marks.is_of_index(&found);
+            let missing = found.missing;
             let advice = if is_of_index {
                 "The index cannot be repaired. Next: if the other members are a healthy majority, replace \
                  this one (docs/operating/recovery.md); --auto-membership does so automatically"

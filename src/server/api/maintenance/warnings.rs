@@ -67,7 +67,8 @@ mod tests {
     #[test]
     fn a_disk_above_85_percent_or_near_its_reserve_has_a_warning() {
         let warns = |used, reserve_bytes| {
-            let (total, free) = (1000, 1000 - used);
+            let total = 1000;
+            let free = 1000 - used;
             disk_warning(&DiskSpace { total, free, used }, reserve_bytes).is_some()
         };
         assert!(!warns(850, 50) && warns(851, 0) && warns(850, 51));

@@ -14,7 +14,7 @@ use crate::memory::Admitted;
 use crate::platform::spawn_isolated;
 
 /// Maximum number of gets that share a read index.
-const ROUND_MAX: usize = 256;
+const BATCH_GETS_MAX: usize = 256;
 /// A batch yields its thread after this many bytes of values, because Raft needs the thread too.
 const YIELD_BYTES: usize = 1 << 20;
 /// Values of all sizes are counted, because a stream has many operations in flight.
@@ -61,8 +61,10 @@ async fn serve(
     is_stale: bool,
 ) {
     let mut gets = Vec::new();
-    while queue.recv_many(&mut gets, ROUND_MAX).await > 0 {
-        let (kv, responses, gets) = (kv.clone(), responses.clone(), std::mem::take(&mut gets));
+    while queue.recv_many(&mut gets, BATCH_GETS_MAX).await > 0 {
+        let kv = kv.clone();
+        let responses = responses.clone();
+        let gets = std::mem::take(&mut gets);
         let latest = gets.iter().max_by_key(|get| get.call.deadline);
         let call = latest.expect("a batch is not empty").call.clone();
         if is_stale {
@@ -110,15 +112,16 @@ async fn read(
             UNCOUNTED_BYTES_MAX,
             &get.call.account,
         ) {
-            Ok(TryRead::Done(admitted)) => {
-                bytes += admitted.response.value.len();
+            Ok(TryRead::Done(read)) => {
+                bytes += read.response.value.len();
                 kv.responder.log_slow_read(get.call.arrived, confirmed);
-                responses.send(get_response(get.slot, Ok(admitted)));
+                responses.send(get_response(get.slot, Ok(read)));
             }
             Err(error) => responses.send(get_response(get.slot, Err(error))),
             Ok(TryRead::Blocked(entry)) => {
                 let found = entry.map(|entry| (super_version.clone(), entry));
-                let (kv, account) = (kv.clone(), get.call.account.clone());
+                let kv = kv.clone();
+                let account = get.call.account.clone();
                 responses.spawn(&account, async move {
                     let read = kv.read_blocked(found, get.request, revision, UNCOUNTED_BYTES_MAX, &get.call);
                     let read = read.await;

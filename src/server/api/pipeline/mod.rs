@@ -141,7 +141,8 @@ impl Reader {
             None => ("", None),
         };
         // Other operations pass the gate again in their task, which can wait for a leader.
-        let (kv, is_local) = (&self.kv, authorization.is_some());
+        let kv = &self.kv;
+        let is_local = authorization.is_some();
         let slot = OperationSlot {
             id: request.id,
             call: CallMetrics::start(path, call.arrived),
@@ -164,7 +165,8 @@ impl Reader {
                 Err(error) => self.responses.send(QueuedResponse::new(slot, Err(error))),
             },
             operation => {
-                let (gate, kv) = (self.gate.clone(), self.kv.clone());
+                let gate = self.gate.clone();
+                let kv = self.kv.clone();
                 self.responses.spawn(&self.call.account, async move {
                     QueuedResponse::new(slot, serve_unary(&gate, &kv, operation, call).await)
                 });
@@ -192,7 +194,8 @@ impl Reader {
         mut call: CallContext,
         slot: OperationSlot,
     ) {
-        let (proposer, responses) = (self.kv.proposer.clone(), self.responses.clone());
+        let proposer = self.kv.proposer.clone();
+        let responses = self.responses.clone();
         // A client with ids resolves an unknown outcome itself.
         let own_write = call.write_id.is_none().then(|| {
             let write = self

@@ -98,7 +98,8 @@ impl ResponseSender {
     pub fn spawn(&self, account: &Account, response: impl Future<Output = QueuedResponse> + Send + 'static) {
         let permit = account.charge(Purpose::Request, TASK_BYTES + size_of_val(&response) as u64);
         // Boxed, because the task would otherwise have space for two copies.
-        let (this, response) = (self.clone(), Box::pin(response));
+        let this = self.clone();
+        let response = Box::pin(response);
         spawn_isolated(async move {
             let _permit = permit;
             tokio::select! {
@@ -137,7 +138,8 @@ pub fn channel(responder: Arc<Responder>, buffers: Permit) -> (ResponseSender, R
     (ResponseSender(sender), stream)
 }
 
-/// The response stream.
+/// Yields the queued responses. A response has a header only if it is the first one, or if the term or the
+/// leader has changed.
 pub struct ResponseStream {
     responder: Arc<Responder>,
     queue: mpsc::UnboundedReceiver<Queued>,

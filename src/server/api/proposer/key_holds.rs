@@ -91,7 +91,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_write_waits_for_one_hold_of_its_key_and_not_for_ever() {
-        let (holds, keys) = (KeyHolds::default(), [Bytes::from("b")]);
+        let holds = KeyHolds::default();
+        let keys = [Bytes::from("b")];
         let write = Command::with_request(b"r", &[("a".into(), "1".into()), ("b".into(), "2".into())]);
         let first = holds.hold(&keys).await;
         assert!(holds.wait(&Command::put(b"a", b"b")).now_or_never().is_some());

@@ -102,7 +102,9 @@ impl Proposer {
             self.key_holds.wait(&command).await;
         }
         planted!("event-before-commit" => self.watch_hub.publish_early(&command));
-        let (proposer, arrived, id) = (self.clone(), call.arrived, call.write_id);
+        let proposer = self.clone();
+        let arrived = call.arrived;
+        let id = call.write_id;
         // Also keeps the account of a forwarded call open, so that canceled calls count toward its limits.
         let permits = (call, disk_space, window);
         PROPOSALS_PENDING.inc();

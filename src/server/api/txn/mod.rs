@@ -96,7 +96,8 @@ pub fn admit_lists(txn: &TxnRequest, call: &CallContext) -> Result<Permit, CallE
 /// Like [`admit_lists`], for any request whose lists take `bytes`.
 pub fn admit_list_bytes(bytes: usize, call: &CallContext) -> Result<Permit, CallError> {
     // The gate and a reader thread may each keep a copy.
-    let (bytes, account) = (3 * bytes as u64, &call.account);
+    let bytes = 3 * bytes as u64;
+    let account = &call.account;
     if bytes <= SMALL_BYTES {
         return Ok(account.charge(Purpose::Request, bytes));
     }
@@ -157,7 +158,7 @@ impl TxnHandler {
         self.txn_response(result, Some(permit), &call).await
     }
 
-    /// Writes a key.
+    /// Serves etcd's Put as a transaction with one operation.
     pub async fn put(self: &Arc<Self>, request: PutRequest, call: CallContext) -> Reply<PutResponse> {
         validate::put(&request)?;
         let lease = request.lease;
@@ -171,7 +172,7 @@ impl TxnHandler {
         Ok(Admitted(PutResponse { header, ..only }, permit))
     }
 
-    /// Deletes a range.
+    /// Serves DeleteRange as a transaction with one operation.
     pub async fn delete_range(
         self: &Arc<Self>,
         request: DeleteRangeRequest,
@@ -291,7 +292,8 @@ impl TxnHandler {
         call: &CallContext,
     ) -> Result<(PreparedTxn, CallContext), CallError> {
         let call = self.admit_copies(request, call).await?;
-        let (request, super_version) = (request.clone(), self.store.super_version());
+        let request = request.clone();
+        let super_version = self.store.super_version();
         let prepare =
             move |is_canceled: &dyn Fn() -> bool| txn::prepare(request, &super_version, is_canceled);
         let prepared = self.readers.run_cancelable(&call, prepare).await?;
@@ -302,7 +304,8 @@ impl TxnHandler {
     /// Reserves memory for the values that `ignore_value` copies into the log entry. The returned context has
     /// the permit.
     async fn admit_copies(&self, request: &TxnRequest, call: &CallContext) -> Result<CallContext, CallError> {
-        let (mut call, keys) = (call.clone(), txn::copied_keys(request));
+        let mut call = call.clone();
+        let keys = txn::copied_keys(request);
         if keys.is_empty() {
             return Ok(call);
         }

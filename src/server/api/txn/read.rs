@@ -107,7 +107,8 @@ impl TxnHandler {
         call: CallContext,
     ) -> Result<TxnReply<RangeStreamResponse>, CallError> {
         validate::range(&request)?;
-        let (order, is_by_key) = (request.sort_order(), request.sort_target() == SortTarget::Key);
+        let order = request.sort_order();
+        let is_by_key = request.sort_target() == SortTarget::Key;
         if order == SortOrder::Descend || order == SortOrder::Ascend && !is_by_key {
             return Err(errors::plain(
                 Code::Unimplemented,
@@ -161,7 +162,8 @@ impl TxnHandler {
     ) -> Result<TxnReply<TxnResponse>, CallError> {
         validate::txn(&request, self.max_txn_ops)?;
         self.readiness.read_point(is_stale(&request), &call).await?;
-        let (hash, is_nested) = (hash_reads(&request), has_nested(&request));
+        let hash = hash_reads(&request);
+        let is_nested = has_nested(&request);
         reject_first_retry(&call, hash)?;
         let (result, keys) = self.read_keys(request, &call).await?;
         Ok(if !is_nested && is_large(&result, &keys) {
@@ -250,11 +252,13 @@ impl TxnHandler {
         + Sync
         + 'static,
     ) -> Result<(Result<T, Failure>, Permit), CallError> {
-        let (mut bytes, read) = (FIRST_BYTES, Arc::new(read));
+        let mut bytes = FIRST_BYTES;
+        let read = Arc::new(read);
         loop {
             // etcd's Go client does not repeat a call after OVERLOADED.
             let permit = call.reserve_until_deadline(Purpose::Keys, bytes).await?;
-            let (read, super_version) = (read.clone(), self.store.super_version());
+            let read = read.clone();
+            let super_version = self.store.super_version();
             let read = self.readers.run_cancelable(call, move |is_canceled| {
                 let grow = |needed: u64| {
                     if needed > permit.bytes() {

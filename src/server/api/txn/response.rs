@@ -79,7 +79,8 @@ impl TxnHandler {
         let (response, permit) = if result.txn.has_pairs() {
             let result = self.read_pending(result, call).await?;
             let size = ResponseSize::of(&result.txn);
-            let (bytes, limit) = (size.values, self.values_bytes_max);
+            let bytes = size.values;
+            let limit = self.values_bytes_max;
             if bytes > limit {
                 let text = format!(
                     "response too large: {bytes} bytes of values, limit {limit}; use \

@@ -25,7 +25,7 @@ use crate::api::etcd;
 use crate::api::readers::revoked_error;
 use crate::gate::call_context::CallContext;
 use crate::memory::response_writer::{RESPONSE_BYTES_MAX, ResponseWriter};
-use crate::memory::{Permit, Purpose};
+use crate::memory::{ExpiredRead, Permit, Purpose};
 use crate::platform::spawn_isolated;
 
 /// Memory of a response besides its keys and its largest value: a piece, and the batches of the
@@ -40,7 +40,7 @@ const KVS_FIELD: u32 = 2;
 const RESPONSES_FIELD: u32 = 3;
 const RESPONSE_RANGE_FIELD: u32 = 1;
 
-/// The type of a response.
+/// The protobuf message as which a streamed response is encoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ResponseType {
     /// `RangeResponse`; the transaction has exactly one range.
@@ -54,17 +54,20 @@ pub(super) enum ResponseType {
 /// new call.
 pub(super) fn reject_first_retry(call: &CallContext, read_hash: u64) -> Result<(), CallError> {
     let mut expired = call.account.expired_reads.lock();
-    expired.retain(|(_, at, _)| at.elapsed() < RETRY_DELAY_MAX);
-    let Some(position) = expired.iter().position(|(hash, ..)| *hash == read_hash) else {
+    expired.retain(|read| read.expired_at.elapsed() < RETRY_DELAY_MAX);
+    let Some(position) = expired.iter().position(|read| read.hash == read_hash) else {
         return Ok(());
     };
-    let (.., error) = expired.swap_remove(position);
-    Err(error)
+    Err(expired.swap_remove(position).error)
 }
 
 /// Records the error that [`reject_first_retry`] returns. The reset of a stream cannot state a cause.
 fn record_expired(call: &CallContext, read_hash: u64, error: CallError) {
-    let expired = (read_hash, Instant::now(), error);
+    let expired = ExpiredRead {
+        hash: read_hash,
+        expired_at: Instant::now(),
+        error,
+    };
     call.account.expired_reads.lock().push(expired);
 }
 
@@ -313,7 +316,8 @@ impl ResponseLayout {
             count: selected.count.cast_signed(),
             ..RangeResponse::default()
         };
-        let (mut before, after) = (Vec::new(), last_fields.encode_to_vec());
+        let mut before = Vec::new();
+        let after = last_fields.encode_to_vec();
         if response_type == ResponseType::Txn {
             let range_len = first_fields.encoded_len() + kvs_len + after.len();
             for (field, len) in [

@@ -68,7 +68,7 @@ fn visit_scanned_ranges<'a>(txn: &'a TxnRequest, visit: &mut dyn FnMut(&'a Bytes
     }
 }
 
-/// Validates a read of a range.
+/// Checks that a read has a key, and a known sort order and sort target.
 pub fn range(request: &RangeRequest) -> Result<(), CallError> {
     key(&request.key)?;
     if SortOrder::try_from(request.sort_order).is_err() || SortTarget::try_from(request.sort_target).is_err()
@@ -78,7 +78,7 @@ pub fn range(request: &RangeRequest) -> Result<(), CallError> {
     Ok(())
 }
 
-/// Validates a put.
+/// Checks that a put has a key, and sets no value or lease that it also ignores.
 pub fn put(request: &PutRequest) -> Result<(), CallError> {
     key(&request.key)?;
     if request.ignore_value && !request.value.is_empty() {
@@ -105,7 +105,7 @@ pub fn sizes(txn: &TxnRequest, value_bytes_max: u64) -> Result<(), CallError> {
     Ok(())
 }
 
-/// Validates a key, or the start of a range.
+/// Checks that a key, or the start of a range, is not empty.
 pub fn key(key: &Bytes) -> Result<(), CallError> {
     if key.is_empty() {
         Err(errors::key_empty())

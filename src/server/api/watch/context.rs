@@ -22,7 +22,7 @@ const SLOW_AFTER: Duration = Duration::from_secs(1);
 /// Memory of a watcher with the task of its call, in bytes.
 const WATCHER_BYTES: u64 = 4 << 10;
 
-/// Serves watches.
+/// Serves the watch streams of both APIs, and creates the watchers of locks and elections.
 pub struct WatchHandler {
     pub(crate) watch_hub: Arc<WatchHub>,
     pub(crate) responder: Arc<Responder>,

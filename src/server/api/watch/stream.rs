@@ -349,7 +349,8 @@ impl<'a> WatchStream<'a> {
 
     /// Runs one round of the watcher.
     async fn send_events(&mut self) -> Result<(), CallError> {
-        let (handler, mut memory) = (self.handler, EventMemory::default());
+        let handler = self.handler;
+        let mut memory = EventMemory::default();
         self.watcher.start_round();
         while let Some((id, update)) = self
             .watcher
@@ -383,7 +384,9 @@ impl<'a> WatchStream<'a> {
         events: EventReader,
         memory: &mut EventMemory,
     ) -> Result<(), CallError> {
-        let (handler, bytes, revision) = (self.handler, events.memory_bytes as u64, events.revision);
+        let handler = self.handler;
+        let bytes = events.memory_bytes as u64;
+        let revision = events.revision;
         let is_shared = events.is_cached && bytes > SHARED_BYTES;
         let own_bytes = events.list_bytes() as u64 + if is_shared { SHARED_BYTES } else { bytes };
         let Some(permit) = memory.try_admit(self.account, own_bytes) else {

@@ -24,7 +24,8 @@ pub struct Flags {
 impl Flags {
     /// Parses a command line as Go does: one or two dashes, and the value of a switch only after `=`.
     pub fn from_args(args: &[OsString]) -> Result<Flags, ConfigError> {
-        let (mut flags, mut args) = (Flags::default(), args.iter().map(utf8));
+        let mut flags = Flags::default();
+        let mut args = args.iter().map(utf8);
         while let Some(arg) = args.next().transpose()? {
             if arg == "--" && args.len() == 0 {
                 break;
@@ -47,7 +48,8 @@ impl Flags {
 
     /// Adds the `ETCD_*` variables. As in etcd, a configuration file replaces all flags and variables.
     pub fn merge(mut self, env: &Environment) -> Result<Flags, ConfigError> {
-        let (given, mut conflict) = (self.values.clone(), None);
+        let given = self.values.clone();
+        let mut conflict = None;
         for (variable, value) in env.iter().filter(|(_, value)| !value.is_empty()) {
             let variable = variable.to_string_lossy();
             let Some(name) = variable.strip_prefix("ETCD_") else {

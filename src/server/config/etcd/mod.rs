@@ -54,7 +54,7 @@ impl EtcdCommand {
 fn translate(mut flags: Flags, env: &Environment) -> Result<Config, ConfigError> {
     let data_dir = format!("{}.etcd", flags.get("name").unwrap_or_default());
     let mut options = Options::from([("data-dir", data_dir)]);
-    let (client_addrs, advertises_tls) = urls::clients(&mut flags, &mut options)?;
+    let client_urls = urls::clients(&mut flags, &mut options)?;
     let peer_addrs = urls::peers(&mut flags, &mut options)?;
     // Only the URLs decide on TLS.
     options.set("allow-plaintext", "false");
@@ -93,10 +93,10 @@ fn translate(mut flags: Flags, env: &Environment) -> Result<Config, ConfigError>
         ignored: flags.ignored,
     };
     let mut config = config.check()?;
-    config.client_addrs = urls::dual_stack(client_addrs);
+    config.client_addrs = urls::dual_stack(client_urls.listen);
     config.peer_addrs = urls::dual_stack(peer_addrs);
     config.listen_metrics = urls::dual_stack(config.listen_metrics);
-    config.advertises_tls = advertises_tls;
+    config.advertises_tls = client_urls.advertises_tls;
     config.ignores_certificate_names = ignores_certificate_names;
     config.etcd = etcd;
     Ok(config)

@@ -108,7 +108,7 @@ pub struct Flag {
     pub name: &'static str,
     /// `None` for a switch; empty if the flag has no default of its own.
     pub default: Option<&'static str>,
-    /// Its meaning.
+    /// How kvd applies the flag, or why it ignores or refuses it.
     pub rule: Rule,
 }
 

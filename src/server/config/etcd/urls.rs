@@ -11,9 +11,16 @@ use crate::config::sources::Options;
 
 const FIRST_ONLY: &str = "a member advertises one TCP address; its other URLs are ignored";
 
-/// Sets the client address in `options`. Returns the addresses to listen on, and whether the advertised one
-/// uses TLS.
-pub fn clients(flags: &mut Flags, options: &mut Options) -> Result<(Vec<PortAddr>, bool), ConfigError> {
+/// The settings of the client port that kvd has no options for.
+pub struct ClientUrls {
+    /// All addresses to listen on.
+    pub listen: Vec<PortAddr>,
+    /// Whether clients use TLS at the advertised address.
+    pub advertises_tls: bool,
+}
+
+/// Sets the advertised client address in `options`, and returns the other settings of the client port.
+pub fn clients(flags: &mut Flags, options: &mut Options) -> Result<ClientUrls, ConfigError> {
     let mut listen = urls(flags, "listen-client-urls")?;
     let requires_tls = listen.iter().all(|url| url.tls == TlsMode::Required);
     for url in urls(flags, "listen-client-http-urls")? {
@@ -25,9 +32,12 @@ pub fn clients(flags: &mut Flags, options: &mut Options) -> Result<(Vec<PortAddr
     let metrics = urls(flags, "listen-metrics-urls")?;
     check_tls(flags, &[&listen[..], &metrics].concat(), "", CLIENT_TLS)?;
     let given = urls(flags, "advertise-client-urls")?;
-    let (addr, uses_tls) = advertised(flags, &given, &listen, "localhost:2379");
+    let (addr, advertises_tls) = advertised(flags, &given, &listen, "localhost:2379");
     options.set("advertise-client", addr);
-    Ok((listen, uses_tls))
+    Ok(ClientUrls {
+        listen,
+        advertises_tls,
+    })
 }
 
 /// Sets the peer address and the initial cluster in `options`. Returns the addresses to listen on.
@@ -106,7 +116,8 @@ fn check_tls(flags: &mut Flags, urls: &[PortAddr], prefix: &str, tls_flags: &str
         }
         return Ok(());
     };
-    let (file, auto) = (format!("{prefix}cert-file"), format!("{prefix}auto-tls"));
+    let file = format!("{prefix}cert-file");
+    let auto = format!("{prefix}auto-tls");
     if flags.get(&file).is_none() && !flags.is_on(&auto) {
         return Err(url.invalid(&format!("TLS needs --{file} or --{auto}")));
     }

@@ -28,7 +28,8 @@ struct StreamError<'a> {
 
 /// Returns the response to a call that failed with `status`.
 pub fn error_response(status: &Status) -> Response<Body> {
-    let (message, code) = (status.message(), i32::from(status.code()));
+    let message = status.message();
+    let code = i32::from(status.code());
     let body = ErrorBody {
         error: message,
         code,

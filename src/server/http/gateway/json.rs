@@ -126,7 +126,8 @@ impl JsonEncoder {
         let (number, wire_type) = decode_key(&mut rest).map_err(invalid)?;
         let field = message.descriptor.get_field(number);
         let field = field.ok_or_else(|| invalid(format!("unknown field {number}")))?;
-        let (varint, kind) = (decode_varint(&mut rest).map_err(invalid)?, field.kind());
+        let varint = decode_varint(&mut rest).map_err(invalid)?;
+        let kind = field.kind();
         let len = match wire_type {
             WireType::Varint => Some(0),
             WireType::LengthDelimited => usize::try_from(varint).ok(),
@@ -209,16 +210,17 @@ mod tests {
 
     /// Converts a message that arrives in frames of `frame_bytes`.
     fn convert(descriptor: MessageDescriptor, mut encoded: Bytes, frame_bytes: usize) -> Vec<u8> {
-        let (mut encoder, mut json) = (JsonEncoder::new(descriptor, encoded.len()), Vec::new());
+        let mut encoder = JsonEncoder::new(descriptor, encoded.len());
+        let mut json = Vec::new();
         loop {
             let before = json.len();
-            let progress = encoder.write(&mut json).unwrap();
+            let stop = encoder.write(&mut json).unwrap();
             assert!(
                 json.len() - before <= 2 * CHUNK_BYTES + 100,
                 "{}",
                 json.len() - before
             );
-            match progress {
+            match stop {
                 WriteStop::Chunk => {}
                 WriteStop::Missing(len) => encoder.receive(encoded.split_to(len.min(frame_bytes))),
                 WriteStop::Complete => return json,

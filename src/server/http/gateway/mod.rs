@@ -67,12 +67,12 @@ where
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Send + 'static,
     S::Future: Send,
 {
-    /// Creates a gateway.
+    /// Creates a gateway that passes the converted requests to `grpc`.
     pub fn new(grpc: S) -> Self {
         Self { grpc }
     }
 
-    /// Responds to a request.
+    /// Serves one JSON call. An error before the first message becomes an HTTP error status.
     pub fn call(self, request: Request<Body>) -> BoxFuture<Response<Body>, Infallible> {
         Box::pin(async move {
             // A browser sets this header for each POST of a web page, which could otherwise write to a local

@@ -54,7 +54,8 @@ pub async fn to_grpc(
         return Err(with_etcd_text(Code::InvalidArgument, "request is too large").into());
     }
     let until = admission_deadline(request.headers(), Instant::now());
-    let (account, is_stream) = (call.account(), method.is_server_streaming());
+    let account = call.account();
+    let is_stream = method.is_server_streaming();
     call.admit(is_stream, until).await.map_err(convert)?;
     let mut upload = Upload::start(account, limit).await.map_err(convert)?;
     // At most two forms of the request are in memory at a time: the text and the parsed message, then two
@@ -72,7 +73,8 @@ pub async fn to_grpc(
     } else {
         let _own_slot = account.limits.acquire(Limit::Readers, 1).await;
         // The thread holds the permits, because it continues if the client disconnects.
-        let (method, permits) = (method.clone(), (permit.clone(), upload, PARSERS.acquire().await));
+        let method = method.clone();
+        let permits = (permit.clone(), upload, PARSERS.acquire().await);
         let transcoded = tokio::task::spawn_blocking(move || (transcode(&method, text), permits)).await;
         transcoded
             .map_err(|error| Status::internal(error.to_string()))?

@@ -75,7 +75,8 @@ async fn each_message_of_a_stream_is_sent_before_the_next_one_exists() {
     send(MESSAGE);
     let response = call(post("/v3/lease/keepalive", "{}"), serve);
     let response = tokio::time::timeout(Duration::from_secs(1), response).await;
-    let (mut body, line) = (response.unwrap().into_body(), "{\"result\":{\"ID\":\"7\"}}\n");
+    let mut body = response.unwrap().into_body();
+    let line = "{\"result\":{\"ID\":\"7\"}}\n";
     assert_eq!(next_text(&mut body).await, line);
     MESSAGE.chunks(3).for_each(send);
     assert_eq!(next_text(&mut body).await, line);

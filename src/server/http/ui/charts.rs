@@ -78,7 +78,9 @@ impl Charts {
         ]
         .map(|histograms| (BucketCounts::of(&histograms), histograms));
         loop {
-            let (started, succeeded, failed) = (Instant::now(), successes(), calls::failures());
+            let started = Instant::now();
+            let succeeded = successes();
+            let failed = calls::failures();
             tokio::time::sleep(INTERVAL).await;
             let [writes, reads, syncs] = sources
                 .each_mut()
@@ -172,7 +174,8 @@ fn draw(samples: &VecDeque<Sample>, chart: usize) -> Markup {
         .front()
         .map_or(WINDOW_MIN, |sample| WINDOW_MIN.max(end - sample.0));
     let path = |line: usize| {
-        let (mut path, mut command) = (String::new(), 'M');
+        let mut path = String::new();
+        let mut command = 'M';
         for (at, values) in samples {
             if let Some(value) = values[chart][line] {
                 let (x, y) = (1.0 - (end - *at).div_duration_f64(window), 1.0 - value / top);

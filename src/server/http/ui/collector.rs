@@ -9,7 +9,7 @@ use maud::Markup;
 use nezha_api::errors::{CallError, Reason};
 use nezha_api::v1::{ClientsRequest, ClientsResponse, GcStatusRequest, StatusRequest, StatusResponse};
 use nezha_raft::MemberInfo;
-use nezha_status::{ClockOffset, EndpointStatus, NoStatus, Report};
+use nezha_status::{ClockOffset, EndpointStatus, MemberResponse, NoStatus, Report};
 use nezha_transport::Dialer;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -58,14 +58,13 @@ pub(super) struct Collector {
 
 impl Collector {
     pub fn start(services: Arc<Services>, dialer: Dialer) -> Arc<Self> {
-        let (connections, requested, newest) = Default::default();
         let this = Arc::new(Self {
             services,
             dialer,
-            connections,
+            connections: Mutex::default(),
             charts: Charts::start(),
-            requested,
-            newest,
+            requested: Notify::default(),
+            newest: watch::Sender::default(),
         });
         tokio::spawn(this.clone().run());
         this
@@ -105,7 +104,8 @@ impl Collector {
         let Services {
             node, maintenance, ..
         } = &*self.services;
-        let (members, call) = (node.raft.metrics().members, CallContext::internal(MEMBER_TIMEOUT));
+        let members = node.raft.metrics().members;
+        let call = CallContext::internal(MEMBER_TIMEOUT);
         let started = members.iter().filter(|member| !member.is_unstarted());
         let (statuses, gc, new_clients) = tokio::join!(
             join_all(started.map(|member| self.endpoint_status(member))),
@@ -119,13 +119,13 @@ impl Collector {
         let report = Report::new(&members, statuses);
         let old_clients = std::mem::replace(clients, new_clients.ok().map(|reply| reply.0));
         let time = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-        let (headline, verdict) = sections::verdict(&report);
+        let verdict = sections::verdict(&report);
         let history = gc.as_ref().ok().and_then(|gc| gc.as_ref().ok()?.history);
         Sections {
             collected: Instant::now(),
             time: time.replace('T', " ").replace('Z', " UTC"),
-            headline,
-            verdict,
+            headline: verdict.headline,
+            verdict: verdict.section,
             members: sections::members(&report, true),
             members_without_links: sections::members(&report, false),
             charts: self.charts.render(),
@@ -155,7 +155,11 @@ impl Collector {
                 }
             }
             let clock = ClockOffset::new(sent, status.clock_ms, SystemTime::now());
-            (status.header.take().unwrap_or_default(), status, clock)
+            MemberResponse {
+                header: status.header.take().unwrap_or_default(),
+                status,
+                clock,
+            }
         });
         let endpoint = member.node.client_addr.clone();
         EndpointStatus {

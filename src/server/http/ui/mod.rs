@@ -182,7 +182,8 @@ impl StatusPage {
         prefix: &str,
         usage: Option<Markup>,
     ) -> Markup {
-        let (name, needs_root) = (&self.name, note("This section needs the role `root`."));
+        let name = &self.name;
+        let needs_root = note("This section needs the role `root`.");
         let if_allowed = |is_allowed, section| if is_allowed { section } else { &needs_root };
         let usage = html! {
             form action="/ui#prefixes" {
@@ -194,7 +195,8 @@ impl StatusPage {
                 None => (note("Enter a prefix that your user may read.")),
             }
         };
-        let (local, remote) = (format!("on {name}"), format!("as seen from {name}"));
+        let local = format!("on {name}");
+        let remote = format!("as seen from {name}");
         html! {
             (DOCTYPE)
             html lang="en" {

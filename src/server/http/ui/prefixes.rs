@@ -64,18 +64,19 @@ pub(super) struct Prefixes {
 impl Prefixes {
     pub fn new(kv: Arc<KvHandler>) -> Arc<Self> {
         let cache = Mutex::new(LruCache::new(CACHED_MAX));
-        let (running, reading) = Default::default();
         Arc::new(Self {
             kv,
             cache,
-            running,
-            reading,
+            running: Mutex::default(),
+            reading: tokio::sync::Mutex::default(),
         })
     }
 
     /// Returns the last result for `query`, and starts a count for `user` if it has expired.
     pub fn section(self: &Arc<Self>, query: &Query, user: u64) -> Markup {
-        let (mut running, mut cache, now) = (self.running.lock(), self.cache.lock(), Instant::now());
+        let mut running = self.running.lock();
+        let mut cache = self.cache.lock();
+        let now = Instant::now();
         let cached = cache.get(query);
         let own = running.values().filter(|count| count.0 == user).count();
         if let Some((_, requested)) = running.get_mut(query) {
@@ -95,7 +96,8 @@ impl Prefixes {
 
     /// The default view descends while one prefix has 99% of the bytes, such as `/registry/` of Kubernetes.
     async fn update(self: Arc<Self>, query: Query) {
-        let (started, is_first) = (Instant::now(), !self.cache.lock().contains(&query));
+        let started = Instant::now();
+        let is_first = !self.cache.lock().contains(&query);
         let mut next = Some(query.clone().unwrap_or_default().into());
         for depth in 0.. {
             let Some(prefix) = next.take() else { break };
@@ -114,7 +116,8 @@ impl Prefixes {
                 Err(error) => (note(&error.message), Duration::ZERO),
             };
             if is_first || next.is_none() {
-                let (mut cache, expires) = (self.cache.lock(), Instant::now() + lifetime.max(KEEP_MIN));
+                let mut cache = self.cache.lock();
+                let expires = Instant::now() + lifetime.max(KEEP_MIN);
                 // Other queries never evict the default view.
                 cache.promote(&None);
                 cache.put(
@@ -195,7 +198,8 @@ impl PrefixTree {
                     (row(label, child.keys, child.bytes))
                 }
                 @if others > 0 {
-                    @let (keys, bytes) = (shown(|child| child.keys), shown(|child| child.bytes));
+                    @let keys = shown(|child| child.keys);
+                    @let bytes = shown(|child| child.bytes);
                     (row(html! { i { (number(others)) " more" } }, self.keys - keys, self.bytes - bytes))
                 }
                 tr.total { td { "Total" } td {} td { (number(self.keys)) } td { (size(self.bytes)) } }

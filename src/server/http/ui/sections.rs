@@ -14,8 +14,15 @@ const CLIENTS_MAX: usize = 5;
 /// A call counts like this many bytes in the order of the clients.
 const CALL_BYTES: u64 = 4 << 10;
 
-/// Returns the headline, and the section that starts with it.
-pub(super) fn verdict(report: &Report) -> (&'static str, Markup) {
+/// The health of the cluster, as the top of the page shows it.
+pub(super) struct Verdict {
+    /// A few words, such as "Healthy". The title of the page repeats them.
+    pub headline: &'static str,
+    /// The headline, followed by the summary and the problems.
+    pub section: Markup,
+}
+
+pub(super) fn verdict(report: &Report) -> Verdict {
     let reachable = report.members.iter().filter(|member| member.reachable).count();
     let rejects_writes = |problem: &Problem| problem.kind == ProblemKind::WritesRejected;
     let (class, headline) = match (report.healthy, report.available) {
@@ -52,7 +59,7 @@ pub(super) fn verdict(report: &Report) -> (&'static str, Markup) {
             @if report.problems.len() > PROBLEMS_MAX { (note("`kvctl status` lists further problems.")) }
         }
     };
-    (headline, section)
+    Verdict { headline, section }
 }
 
 pub(super) fn members(report: &Report, has_links: bool) -> Markup {
@@ -61,10 +68,8 @@ pub(super) fn members(report: &Report, has_links: bool) -> Markup {
 
 fn member(member: &MemberReport, report: &Report, has_link: bool) -> Markup {
     let status = &member.status;
-    let (is_unstarted, is_waiting) = (
-        member.has(ProblemKind::Unstarted),
-        member.has(ProblemKind::Waiting),
-    );
+    let is_unstarted = member.has(ProblemKind::Unstarted);
+    let is_waiting = member.has(ProblemKind::Waiting);
     let has_problem = |problem: &&Problem| problem.member.as_ref() == Some(&member.name);
     let (class, state) = match report.problems.iter().find(has_problem) {
         _ if is_unstarted => ("warning", "not started"),
@@ -135,7 +140,8 @@ pub(super) fn backups(
     node_id: u64,
     store: &Store,
 ) -> Markup {
-    let (backups, now_ms) = (store.backups(), store.executor().clock_ms());
+    let backups = store.backups();
+    let now_ms = store.executor().clock_ms();
     let newest_ms = backups.continuous_ms.max(backups.single_ms);
     let age = now_ms.saturating_sub(newest_ms);
     let is_current = |member: &MemberReport| {

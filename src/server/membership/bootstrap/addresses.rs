@@ -5,7 +5,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use nezha_api::peer::{IdentifyRequest, IdentifyResponse};
-use nezha_raft::{MemberInfo, NodeId, PeerIdentity, RaftHandle, RaftStatus, ServerState, Timing};
+use nezha_raft::{
+    AdvertisedAddrs, MemberInfo, NodeId, PeerIdentity, RaftHandle, RaftStatus, ServerState, Timing,
+};
 use nezha_store::index::feature_level;
 use tokio::time::{sleep, timeout};
 
@@ -35,6 +37,12 @@ struct OwnAddrs {
     is_advertised: bool,
 }
 
+/// Addresses of this member that it sends to the other members, because the membership may lack them.
+pub(super) struct UnrecordedAddrs {
+    pub(super) peer_addr: String,
+    pub(super) client_addr: String,
+}
+
 impl Addresses {
     pub(super) fn new(caller: PeerCaller, identity: Arc<PeerIdentity>, config: &Config) -> Self {
         Self {
@@ -59,10 +67,12 @@ impl Addresses {
     }
 
     /// Returns the peer and client address of this member, until the membership contains them.
-    pub(super) fn unrecorded(&self) -> Option<(String, String)> {
+    pub(super) fn unrecorded(&self) -> Option<UnrecordedAddrs> {
         let own = self.own.lock();
-        own.is_advertised
-            .then(|| (own.peer_addr.clone(), own.client_addr.clone()))
+        own.is_advertised.then(|| UnrecordedAddrs {
+            peer_addr: own.peer_addr.clone(),
+            client_addr: own.client_addr.clone(),
+        })
     }
 
     /// Records at which address the member `other` reaches this one.
@@ -77,7 +87,8 @@ impl Addresses {
     /// Advertises the addresses of this member until the membership contains them.
     pub(super) async fn advertise(&self, raft: &RaftHandle) {
         let me = self.identity.node_id;
-        let (mut has_client_addr, mut is_compared) = (false, false);
+        let mut has_client_addr = false;
+        let mut is_compared = false;
         loop {
             sleep(Timing::DISCOVERY_INTERVAL).await;
             let metrics = raft.metrics();
@@ -105,7 +116,8 @@ impl Addresses {
 
     /// Compares the options of this member with its entry in the membership.
     async fn compare_options(&self, own: &MemberInfo) {
-        let (node, advertised) = (&own.node, &self.peer_addr());
+        let node = &own.node;
+        let advertised = &self.peer_addr();
         if node.read_replica != self.is_read_replica {
             // Not fatal: after `kvd recover`, a former read replica is the only voter.
             tracing::warn!(
@@ -147,11 +159,21 @@ impl Addresses {
                 if let Some(planned) = &node.planned_peer_addr
                     && tick.is_multiple_of(CHECK_ALL_TICKS)
                 {
-                    advertised.push((*id, planned.clone(), node.client_addr.clone()));
+                    advertised.push(AdvertisedAddrs {
+                        id: *id,
+                        peer_addr: planned.clone(),
+                        client_addr: node.client_addr.clone(),
+                    });
                 }
             }
-            for (id, peer_addr, client_addr) in advertised {
-                let (this, raft) = (self.clone(), raft.clone());
+            for AdvertisedAddrs {
+                id,
+                peer_addr,
+                client_addr,
+            } in advertised
+            {
+                let this = self.clone();
+                let raft = raft.clone();
                 updates.spawn((id, peer_addr.clone()), async move {
                     this.update(&raft, id, peer_addr, client_addr).await;
                 });

@@ -154,7 +154,8 @@ impl Announcer {
             }
             let checks_all = tick.is_multiple_of(CHECK_ALL_TICKS);
             for addr in self.due_addrs(raft, others, checks_all) {
-                let (target, request) = (Target::Member(addr.clone()), self.handshake.request(&addr));
+                let target = Target::Member(addr.clone());
+                let request = self.handshake.request(&addr);
                 // An attempt whose packets were dropped lasts longer than empty members wait for a call.
                 if request.known_member.is_some() && self.checks.borrow().is_overdue(&target) {
                     let caller = self.handshake.caller.clone();
@@ -176,7 +177,8 @@ impl Announcer {
 
     /// Returns the peer addresses to call now.
     fn due_addrs(&self, raft: &RaftHandle, others: &[String], checks_all: bool) -> BTreeSet<String> {
-        let (identity, metrics) = (&self.handshake.identity, raft.metrics());
+        let identity = &self.handshake.identity;
+        let metrics = raft.metrics();
         let has_new_addrs = self.handshake.addresses.unrecorded().is_some();
         // Members without contact may have lost their disks, and must learn in time that the cluster
         // exists.
@@ -214,7 +216,9 @@ impl Announcer {
 
     /// Starts an attempt, unless one for `target` is in flight.
     fn spawn(&mut self, target: Target) {
-        let (handshake, checks, deadline) = (self.handshake.clone(), self.checks.clone(), self.deadline);
+        let handshake = self.handshake.clone();
+        let checks = self.checks.clone();
+        let deadline = self.deadline;
         self.attempts.spawn(target.clone(), async move {
             let result = attempt(&handshake, &target, &checks, deadline).await;
             (target, result)

@@ -213,7 +213,9 @@ impl CopyGuard {
             return check.verdict.clone();
         }
         let deciding = {
-            let (caller, identity, start) = (self.caller.clone(), identity.clone(), start.clone());
+            let caller = self.caller.clone();
+            let identity = identity.clone();
+            let start = start.clone();
             async move {
                 let occupant = |addr| Occupant::at(&caller, &identity, &start, addr);
                 decide(caller.timing, &recorded, &start.peer_addr, occupant).await
@@ -244,7 +246,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_start_is_recorded_only_in_the_place_of_its_member_or_after_a_move() {
-        let (absent, unknown) = (Occupant::Absent(String::new()), Occupant::Unknown(String::new()));
+        let absent = Occupant::Absent(String::new());
+        let unknown = Occupant::Unknown(String::new());
         let recorded = BTreeSet::from(["old".to_owned()]);
         // The calls to the old address fail for some seconds, and then find `at_old`.
         for (advertised, failing, at_old, code, seconds) in [

@@ -65,7 +65,7 @@ pub(super) fn addrs_of(peers: &[Peer]) -> Vec<&str> {
 pub struct IdentifiedPeer {
     /// Peer address of the node.
     pub addr: String,
-    /// Its response.
+    /// Its name, its identity, and its records of this node.
     pub response: IdentifyResponse,
 }
 
@@ -94,7 +94,8 @@ pub(super) async fn identify_all(
     let mut responses: Vec<IdentifiedPeer> = Vec::new();
     let mut requests = JoinSet::new();
     let send = |requests: &mut JoinSet<_>, addr: String, delay: Duration| {
-        let (caller, request) = (caller.clone(), request.clone());
+        let caller = caller.clone();
+        let request = request.clone();
         requests.spawn(async move {
             sleep(delay).await;
             let identified = match caller.identify(&addr, &request).await {
@@ -136,13 +137,22 @@ pub(super) async fn identify_all(
     responses
 }
 
-/// Finds this node in the member list of a running cluster, and returns the cluster id, this member and all
-/// members. Waits until the cluster has a leader.
+/// This node in the member list of a running cluster.
+pub(super) struct FoundMember {
+    /// Id of the running cluster; never 0.
+    pub(super) cluster_id: u64,
+    /// The member with the name of this node, or else the unstarted one with its peer address.
+    pub(super) me: Member,
+    /// All members, including `me`.
+    pub(super) members: Vec<Member>,
+}
+
+/// Finds this node in the member list of a running cluster. Waits until the cluster has a leader.
 pub(super) async fn find_member(
     caller: &PeerCaller,
     config: &Config,
     endpoints: &[String],
-) -> Result<(u64, Member, Vec<Member>), BootstrapError> {
+) -> Result<FoundMember, BootstrapError> {
     let (cluster_id, members) = wait_for_members(caller, endpoints).await;
     let named = members.iter().find(|member| member.name == config.name);
     let mut unstarted = members.iter().filter(|member| member.is_unstarted());
@@ -151,7 +161,11 @@ pub(super) async fn find_member(
         return Err(BootstrapError::NameInUse(config.name.clone()));
     }
     if let Some(me) = named.or(added) {
-        return Ok((cluster_id, me.clone(), members));
+        return Ok(FoundMember {
+            cluster_id,
+            me: me.clone(),
+            members,
+        });
     }
     // A majority has confirmed this list, so that a retry would not help.
     Err(BootstrapError::NotAdded {
@@ -181,7 +195,8 @@ async fn wait_for_members(caller: &PeerCaller, endpoints: &[String]) -> (u64, Ve
     for endpoint in endpoints {
         calls.push(list(endpoint.clone(), Duration::ZERO));
     }
-    let (mut logged, mut problem) = (Instant::now(), "no response".to_owned());
+    let mut logged = Instant::now();
+    let mut problem = "no response".to_owned();
     loop {
         tokio::select! {
             biased;

@@ -18,9 +18,9 @@ pub enum BootstrapError {
          one, run `kvctl member add {name} ...` and start with --join PEER_ADDRESS"
     )]
     NoCluster {
-        /// The data directory.
+        /// The value of `--data-dir`.
         dir: String,
-        /// Name of this node.
+        /// The `--name` of this node.
         name: String,
     },
     /// The cluster knows this id with another incarnation.
@@ -30,9 +30,9 @@ pub enum BootstrapError {
         next_commands(name)
     )]
     Wiped {
-        /// Name of this node.
+        /// The `--name` of this node.
         name: String,
-        /// The id.
+        /// The member id that this node would use.
         id: NodeId,
         /// Address of the member that has recorded another incarnation.
         by: String,
@@ -48,9 +48,9 @@ pub enum BootstrapError {
         next_commands(name)
     )]
     OlderCopy {
-        /// Name of this member.
+        /// The `--name` of this member.
         name: String,
-        /// The data directory.
+        /// The value of `--data-dir`.
         dir: String,
         /// Name of the member with the later record.
         by: String,
@@ -62,9 +62,9 @@ pub enum BootstrapError {
          directory again"
     )]
     AlreadyRunning {
-        /// Name of this member.
+        /// The `--name` of this member.
         name: String,
-        /// The data directory.
+        /// The value of `--data-dir`.
         dir: String,
         /// Peer address of the other process.
         addr: String,
@@ -77,7 +77,7 @@ pub enum BootstrapError {
          kvd with --name NEWNAME, --join PEER_ADDRESS and an empty --data-dir"
     )]
     Removed {
-        /// Name of this member.
+        /// The `--name` of this member.
         name: String,
     },
     /// This node was a member before, but its data directory is empty.
@@ -86,11 +86,11 @@ pub enum BootstrapError {
         next_commands(name)
     )]
     EmptyDataDir {
-        /// Name of this node.
+        /// The `--name` of this node.
         name: String,
-        /// Its id.
+        /// Its id in the member list.
         id: NodeId,
-        /// The data directory.
+        /// The value of `--data-dir`.
         dir: String,
     },
     /// The cluster to join has no member with this name.
@@ -99,13 +99,13 @@ pub enum BootstrapError {
          --peer-addr {peer} --client-addr {client}{options}`, then start this node again"
     )]
     NotAdded {
-        /// Name of this node.
+        /// The `--name` of this node.
         name: String,
-        /// Names of the members.
+        /// Name and peer address of each member, separated by commas.
         known: String,
-        /// Peer address of this node.
+        /// The value of `--advertise-peer`.
         peer: String,
-        /// Client address of this node.
+        /// The value of `--advertise-client`.
         client: String,
         /// Further options of `kvctl member add`, each after a space.
         options: &'static str,
@@ -126,7 +126,7 @@ pub enum BootstrapError {
          --{option} {added}"
     )]
     AddressMismatch {
-        /// Name of this node.
+        /// The `--name` of this node.
         name: String,
         /// "peer address" or "client address".
         what: &'static str,
@@ -134,7 +134,7 @@ pub enum BootstrapError {
         added: String,
         /// Configured address.
         stated: String,
-        /// Option that sets the address.
+        /// Name of the option that sets the address, without the leading dashes.
         option: &'static str,
     },
     /// Only one of `kvctl member add` and this node has `--read-replica`.
@@ -143,7 +143,7 @@ pub enum BootstrapError {
          remove {name}` and add it again"
     )]
     RoleMismatch {
-        /// Name of this node.
+        /// The `--name` of this node.
         name: String,
         /// "with" or "without".
         added: &'static str,
@@ -155,7 +155,7 @@ pub enum BootstrapError {
         next_commands(name)
     )]
     LogLost {
-        /// Name of this node.
+        /// The `--name` of this node.
         name: String,
         /// Address of a running member.
         by: String,

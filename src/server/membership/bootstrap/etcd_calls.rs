@@ -15,7 +15,8 @@ const WINDOW_MS: u64 = 10 * 60_000;
 /// Waits until this member must stop, because `caller` has received the peer URLs of a member of etcd.
 pub async fn wait_called(store: Arc<Store>, mut caller: watch::Receiver<Option<String>>) -> DataDirError {
     // Before the wait, in which the clock may jump.
-    let (data, now_ms) = (store.data().clone(), store.executor().clock_ms());
+    let data = store.data().clone();
+    let now_ms = store.executor().clock_ms();
     let started = tokio::time::Instant::now();
     let urls = caller
         .wait_for(Option::is_some)

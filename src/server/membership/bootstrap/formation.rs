@@ -290,7 +290,9 @@ impl<'a> Formation<'a> {
             .peer_caller
             .identify_each(&addrs_of(peers), &request, is_obstacle)
             .await;
-        let (mut cluster_ids, mut exists, mut undecided) = (BTreeSet::new(), None, None);
+        let mut cluster_ids = BTreeSet::new();
+        let mut exists = None;
+        let mut undecided = None;
         for (Peer { name, addr }, response) in peers.iter().zip(responses) {
             let name = name.as_deref().unwrap_or_default();
             match response.map_err(|status| describe_status(&status)) {

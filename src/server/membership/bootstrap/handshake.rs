@@ -16,7 +16,7 @@ use nezha_store::data_dir::{Identity, OlderCopy, PeerRecords, Peers, RecordError
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use super::addresses::Addresses;
+use super::addresses::{Addresses, UnrecordedAddrs};
 use super::calls::{PeerCaller, identify_on};
 use super::copies::Occupant;
 use super::{BootstrapError, configured_hash};
@@ -114,7 +114,8 @@ impl Handshake {
     /// Asks the member at `addr` whether this process may run. Changes no file.
     pub(super) async fn check(&self, addr: &str) -> Result<CheckedMember, AttemptError> {
         let identity = &self.identity;
-        let (before, request) = (identity.peers.records(), &self.request(addr));
+        let before = identity.peers.records();
+        let request = &self.request(addr);
         let identify = |channel: Channel| async move {
             let response = identify_on(channel.clone(), request).await?;
             Ok(CheckedMember { channel, response })
@@ -174,14 +175,14 @@ impl Handshake {
     pub(super) async fn advertise(
         &self,
         member: CheckedMember,
-        (peer_addr, client_addr): (String, String),
+        addrs: UnrecordedAddrs,
     ) -> Result<(), AttemptError> {
         let request = IdentifyRequest {
             cluster_id: self.identity.cluster_id,
             node_id: self.identity.node_id,
             incarnation: self.identity.incarnation,
-            peer_addr,
-            client_addr,
+            peer_addr: addrs.peer_addr,
+            client_addr: addrs.client_addr,
             known_member: None,
         };
         identify_on(member.channel, &request).await.map_err(call_failed)?;

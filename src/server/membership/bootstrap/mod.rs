@@ -35,7 +35,7 @@ use crate::node_state::Phase;
 pub use calls::PeerCaller;
 pub use copies::CopyGuard;
 use discovery::{
-    IdentifiedPeer, RETRY_DELAY, WAIT_LOG_INTERVAL, configured_peers, find_member, identify_all,
+    FoundMember, IdentifiedPeer, RETRY_DELAY, WAIT_LOG_INTERVAL, configured_peers, find_member, identify_all,
     other_members,
 };
 pub use error::BootstrapError;
@@ -45,7 +45,7 @@ pub use formation::{MemberCall, NewNode, configured_hash, initial_options};
 /// A new identity and the other members.
 #[derive(Debug)]
 pub struct Established {
-    /// Identity of this node.
+    /// Identity of this node, which is already durable in the data directory.
     pub identity: Identity,
     /// Peer addresses of the other members, without read replicas.
     pub others: Vec<String>,
@@ -134,7 +134,7 @@ pub async fn others(caller: &PeerCaller, config: &Config) -> Result<Vec<String>,
     match &config.bootstrap {
         Bootstrap::InitialCluster(members) => Ok(stated_others(config, members)),
         Bootstrap::Join(endpoints) => {
-            let (_, me, members) = find_member(caller, config, endpoints).await?;
+            let FoundMember { me, members, .. } = find_member(caller, config, endpoints).await?;
             Ok(join_peer_addrs(&me, members))
         }
         Bootstrap::None => Err(no_cluster(config)),
@@ -185,7 +185,8 @@ async fn form(
 ) -> Result<(Identity, Vec<String>), BootstrapError> {
     let formation = Formation::new(caller, config, members, node).ok_or_else(|| no_cluster(config))?;
     let peers = configured_peers(config);
-    let (mut logged, mut has_warned) = (Instant::now(), false);
+    let mut logged = Instant::now();
+    let mut has_warned = false;
     loop {
         let is_due = logged.elapsed() > WAIT_LOG_INTERVAL;
         let attempt = formation.attempt(&peers).await;
@@ -215,7 +216,11 @@ async fn join(
     endpoints: &[String],
     incarnation: u64,
 ) -> Result<(Identity, Vec<String>), BootstrapError> {
-    let (cluster_id, me, members) = find_member(caller, config, endpoints).await?;
+    let FoundMember {
+        cluster_id,
+        me,
+        members,
+    } = find_member(caller, config, endpoints).await?;
     for (what, option, added, stated) in [
         (
             "peer address",
@@ -268,15 +273,22 @@ async fn join(
     Ok((identity, join_peer_addrs(&me, members)))
 }
 
-/// Returns the first members and the feature level that all of them support, if this node must create the
-/// cluster; this is the member with the lowest id.
+/// The membership with which a new cluster starts.
+pub struct InitialMembership {
+    /// The members of `--initial-cluster`. Their ids start at 1, in the order of their names.
+    pub members: BTreeMap<NodeId, MemberAddrs>,
+    /// The highest feature level that all of them support.
+    pub feature_level: u32,
+}
+
+/// Returns the first members if this node must create the cluster; this is the member with the lowest id.
 ///
 /// Errors: the cluster is already running, so this node has lost its log.
 pub async fn initial_members(
     caller: &PeerCaller,
     config: &Config,
     identity: &Identity,
-) -> Result<Option<(BTreeMap<NodeId, MemberAddrs>, u32)>, BootstrapError> {
+) -> Result<Option<InitialMembership>, BootstrapError> {
     let Bootstrap::InitialCluster(members) = &config.bootstrap else {
         return Ok(None);
     };
@@ -314,7 +326,10 @@ pub async fn initial_members(
     };
     let levels = identified.values().map(|other| other.response.feature_level);
     let level = levels.fold(feature_level::supported(), u32::min);
-    Ok(Some(((1..).zip(members.iter().map(node)).collect(), level)))
+    Ok(Some(InitialMembership {
+        members: (1..).zip(members.iter().map(node)).collect(),
+        feature_level: level,
+    }))
 }
 
 fn request(identity: &Identity) -> IdentifyRequest {
@@ -362,7 +377,8 @@ mod tests {
     fn responses_and_records_overlap() {
         for members in 1..=9 {
             let others = members - 1;
-            let (responses, records) = (responses_needed(others), records_needed(others));
+            let responses = responses_needed(others);
+            let records = records_needed(others);
             if others > 0 {
                 assert!(responses + records > others, "{members} members");
             }

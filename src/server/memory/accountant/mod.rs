@@ -39,7 +39,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(250);
 pub struct Accountant {
     /// Name of this member, for errors.
     pub node: String,
-    /// In bytes.
+    /// Memory for all connections and leases, in bytes.
     pub budget: u64,
     /// Maximum wait of [`Account::acquire`] without progress.
     wait: Duration,
@@ -294,7 +294,8 @@ impl Account {
 
     /// Adds `bytes` to [`Count::Input`], if this connection may have them. Errors: OVERLOADED.
     pub fn count_input(&self, bytes: u64) -> Result<Counted, CallError> {
-        let (accountant, input) = (self.accountant(), self.get(Count::Input));
+        let accountant = self.accountant();
+        let input = self.get(Count::Input);
         let allowance = self.get(Count::InputAllowance);
         let is_above_share = accountant.is_exhausted() && input > allowance + accountant.share() / 2;
         if input + bytes <= allowance + INPUT_BYTES_MAX && !is_above_share {
@@ -306,7 +307,8 @@ impl Account {
 
     /// Returns the error for a call whose `bytes` are not available.
     pub fn overloaded(&self, bytes: u64) -> CallError {
-        let (accountant, held) = (self.accountant(), self.get(Count::Memory));
+        let accountant = self.accountant();
+        let held = self.get(Count::Memory);
         let what = format!(
             "clients hold all {} bytes of memory (--client-memory-bytes); this connection holds {held}, and \
              needs {bytes} more",
@@ -342,7 +344,7 @@ struct Reservation {
 }
 
 impl Permit {
-    /// Returns the number of bytes.
+    /// Returns the bytes that this permit counts now.
     pub fn bytes(&self) -> u64 {
         self.0.bytes.load(Ordering::Relaxed)
     }
@@ -379,10 +381,8 @@ impl Permit {
 
 impl Reservation {
     fn resize(&self, mut state: MutexGuard<'_, AccountantState>, bytes: u64) {
-        let (accountant, old) = (
-            self.account.accountant(),
-            self.bytes.swap(bytes, Ordering::Relaxed),
-        );
+        let accountant = self.account.accountant();
+        let old = self.bytes.swap(bytes, Ordering::Relaxed);
         accountant.resize(&mut state, &self.account, self.grant, old, bytes);
         accountant.serve_waiters(state);
     }

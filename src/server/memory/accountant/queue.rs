@@ -156,7 +156,8 @@ impl Account {
         until: Option<Instant>,
         idle_timeout: Option<Duration>,
     ) -> Result<Permit, CallError> {
-        let (accountant, since) = (self.accountant(), Instant::now());
+        let accountant = self.accountant();
+        let since = Instant::now();
         let is_new = matches!(purpose, Purpose::Call | Purpose::LongLived);
         let is_late = until.is_some_and(|until| since >= until);
         if is_late || is_new && self.get(Count::Waiters) >= accountant.share() / WAITER_BYTES {
@@ -235,7 +236,8 @@ struct Queued<'a> {
 
 impl Drop for Queued<'_> {
     fn drop(&mut self) {
-        let (mut state, now) = (self.accountant.state.lock(), Instant::now());
+        let mut state = self.accountant.state.lock();
+        let now = Instant::now();
         let Some(waiter) = state.queues.remove(self.arrival) else {
             return;
         };

@@ -29,7 +29,8 @@ impl Accountant {
 
     /// Returns the bytes that each connection may keep if others wait.
     pub fn share(&self) -> u64 {
-        let (mut last, now) = (self.last_share.lock(), Instant::now());
+        let mut last = self.last_share.lock();
+        let now = Instant::now();
         last.take_if(|(_, at)| now >= *at + SHARE_LIFETIME);
         let compute = || {
             let held = self.clients().into_iter().map(|client| client.get(Count::Memory));
@@ -44,14 +45,16 @@ impl Accountant {
         let Some(mut rounds) = self.rounds.try_lock().filter(|rounds| rounds.is_due(now)) else {
             return;
         };
-        let (excess, share) = (self.refresh().saturating_sub(self.budget), self.share());
+        let excess = self.refresh().saturating_sub(self.budget);
+        let share = self.share();
         let clients = self.clients();
         let users_above_share = users_above_share(&clients, self.budget_without_leases());
         let mut state = self.state.lock();
         state.users_above_share.clone_from(&users_above_share);
         state.share = share;
         state.update_ranks();
-        let (served, failed) = (state.served.take(), state.failed.take());
+        let served = state.served.take();
+        let failed = state.failed.take();
         let waiters = state.queues.waiters();
         let urgent = state
             .queues
@@ -96,10 +99,13 @@ impl Accountant {
 
     /// Ends the connection of `client`, with a log line and a metric.
     pub fn cut_off(&self, client: &Connection, cause: Cause) {
-        let (held_bytes, share_bytes, reason) = (client.get(Count::Memory), self.share(), cause.label());
+        let held_bytes = client.get(Count::Memory);
+        let share_bytes = self.share();
+        let reason = cause.label();
         if client.cut_off.set(cause.explain(held_bytes, share_bytes)).is_ok() {
             CLIENT_CUTOFFS.with_label_values(&[reason]).inc();
-            let (address, name) = (&client.address, &client.name);
+            let address = &client.address;
+            let name = &client.name;
             tracing::warn!(address, name, reason, held_bytes, share_bytes, "client cut off");
         }
     }

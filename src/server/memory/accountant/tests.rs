@@ -26,7 +26,8 @@ async fn acquire(account: &Account, bytes: u64) -> Result<Permit, CallError> {
 
 /// Holds `bytes` like a connection: sends `rate` bytes per second, and releases them when it is cut off.
 fn hold(account: &Account, bytes: u64, rate: u64) {
-    let (account, permit) = (account.clone(), account.charge(Purpose::Response, bytes));
+    let account = account.clone();
+    let permit = account.charge(Purpose::Response, bytes);
     tokio::spawn(async move {
         let _permit = permit;
         while !account.cut_off.initialized() {
@@ -162,7 +163,8 @@ async fn each_purpose_and_the_small_connections_have_a_reserve() {
 /// Regression: each new connection filled its share with unread responses, and none had to wait.
 #[tokio::test(start_paused = true)]
 async fn unread_responses_cannot_use_the_reserve_again_and_again() {
-    let (accountant, mut unread) = (Accountant::new("n1", BUDGET, WAIT), Vec::new());
+    let accountant = Accountant::new("n1", BUDGET, WAIT);
+    let mut unread = Vec::new();
     for _ in 0..60 {
         let account = accountant.open(String::new(), String::new());
         while account.try_acquire(Purpose::Response, MIB).is_some() {
@@ -194,10 +196,8 @@ async fn the_connection_with_the_least_memory_is_served_first() {
 #[tokio::test(start_paused = true)]
 async fn a_small_request_precedes_a_large_one_also_with_many_connections() {
     let all = accounts::<1000>();
-    let (held, _watch) = (
-        all[0].charge(Purpose::Response, BUDGET),
-        all[2].charge(Purpose::LongLived, 1000),
-    );
+    let held = all[0].charge(Purpose::Response, BUDGET);
+    let _watch = all[2].charge(Purpose::LongLived, 1000);
     let mut large = Box::pin(acquire(&all[1], MIB));
     let mut small = Box::pin(acquire(&all[2], MIB / 5));
     assert!((&mut large).now_or_never().is_none() && (&mut small).now_or_never().is_none());
@@ -219,7 +219,8 @@ async fn a_flood_of_buffers_cuts_off_their_connection_at_once() {
 async fn forwarded_calls_of_one_client_share_an_account_until_it_is_cut_off() {
     let accountant = Accountant::new("n1", BUDGET, WAIT);
     let of = |number| accountant.account(ClientId { member: 2, number }, Default::default);
-    let (first, permit) = (of(1), of(1).charge(Purpose::Request, 7));
+    let first = of(1);
+    let permit = of(1).charge(Purpose::Request, 7);
     assert_eq!((first.get(Count::Memory), of(2).get(Count::Memory)), (7, 0));
     accountant.cut_off(&first, Cause::AboveShare);
     let second = of(1);

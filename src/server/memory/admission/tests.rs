@@ -44,7 +44,8 @@ fn body(account: &Account, kind: BodyKind, bytes: &[u8], frame_bytes: usize, end
         is_txn: false,
         needs_permit: true,
     };
-    let (inner, until) = (Body::new(StreamBody::new(frames)), Instant::now() + 100 * WAIT);
+    let inner = Body::new(StreamBody::new(frames));
+    let until = Instant::now() + 100 * WAIT;
     AdmittedBody::new(inner, limit, account.clone(), PermitSlot::default(), until)
 }
 

@@ -67,14 +67,15 @@ async fn run_blocking<T: Send + 'static>(mut call: BoxFuture<'static, T>, client
     let woken = Arc::<NotifyWaker>::default();
     let mut spent = Duration::ZERO;
     loop {
-        let slots = (
+        let guards = (
             QUEUES.connections.lock(client.id).await,
             QUEUES.clients.lock((client.user(), client.host())).await,
             QUEUES.threads.acquire().await,
         );
         let waker = Waker::from(woken.clone());
         let polling = tokio::task::spawn_blocking(move || {
-            let (_slots, started) = (slots, Instant::now());
+            let _guards = guards;
+            let started = Instant::now();
             let polled = call.poll_unpin(&mut Context::from_waker(&waker));
             (polled, call, started.elapsed())
         });
@@ -104,7 +105,8 @@ mod tests {
     /// Regression: a client without a user deposed the leader with 220 KB of compressed transactions.
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn other_tasks_run_while_a_compressed_transaction_is_decoded() {
-        let (slot, account) = (PermitSlot::default(), Account::internal());
+        let slot = PermitSlot::default();
+        let account = Account::internal();
         let limit = MessageLimit {
             kind: BodyKind::Unary,
             message_bytes_max: 1 << 20,

@@ -61,10 +61,8 @@ struct EncodedBody {
 }
 
 fn encoded_response<A: Default>(body: Body, is_streamed: bool) -> tonic::Response<A> {
-    let (mut response, body) = (
-        tonic::Response::new(A::default()),
-        Arc::new(Mutex::new(Some(body))),
-    );
+    let mut response = tonic::Response::new(A::default());
+    let body = Arc::new(Mutex::new(Some(body)));
     response
         .extensions_mut()
         .insert(EncodedBody { body, is_streamed });
@@ -146,7 +144,8 @@ impl GrpcCall {
     pub(super) fn unary_any(self, decode: Decode, handler: UnaryHandler) -> ResponseFuture {
         let mut handler = Some(handler);
         let service = service_fn(move |request: tonic::Request<AnyMessage>| {
-            let (call, handler) = (CallContext::of(&request), handler.take());
+            let call = CallContext::of(&request);
+            let handler = handler.take();
             handler.expect("a unary call has one request")(request.into_inner(), call).err_into()
         });
         let mut grpc = self.grpc(AnyCodec(decode));
@@ -227,7 +226,8 @@ impl GrpcCall {
 
     /// Passes the request to `service`, and returns its response. The body admits each message.
     pub(super) fn serve(self, service: impl FnOnce(Request<Body>) -> ResponseFuture) -> ResponseFuture {
-        let (slot, arrived) = (PermitSlot::default(), self.metrics.arrived);
+        let slot = PermitSlot::default();
+        let arrived = self.metrics.arrived;
         let (mut parts, body) = self.request.into_parts();
         parts.extensions.insert(slot.clone());
         parts.extensions.insert(Arrival {
@@ -236,7 +236,8 @@ impl GrpcCall {
             is_etcd: is_etcd(parts.uri.path()),
             account: self.account.clone(),
         });
-        let (mut limit, until) = (self.limit, admission_deadline(&parts.headers, arrived));
+        let mut limit = self.limit;
+        let until = admission_deadline(&parts.headers, arrived);
         // The JSON gateway has counted its message.
         if let Some(permit) = parts.extensions.remove::<Permit>() {
             slot.fill(permit);

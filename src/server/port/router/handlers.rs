@@ -276,7 +276,6 @@ fn serve_unary(method: &'static dyn AnyMethod, handler: Arc<AnyHandler>, decode:
     })
 }
 
-/// Collects the handlers.
 struct Registry {
     services: Arc<Services>,
     handlers: HashMap<&'static str, Arc<Handler>>,
@@ -352,7 +351,8 @@ async fn read<Q: RequestMessage, A, F: Future<Output = Result<TxnReply<A>, CallE
     mut call: CallContext,
     handler: impl FnOnce(Q, CallContext) -> F,
 ) -> Result<TxnReply<A>, CallError> {
-    let (mut authorization, is_etcd) = (gate.admit(method.with(&request), &mut call).await?, call.is_etcd);
+    let mut authorization = gate.admit(method.with(&request), &mut call).await?;
+    let is_etcd = call.is_etcd;
     Ok(match authorization.finish(handler(request, call).await)? {
         TxnReply::Streamed(body) => TxnReply::Streamed(until_revoked(body, authorization, is_etcd)),
         whole => whole,

@@ -138,7 +138,8 @@ impl Router {
         if !is_etcd || origin != Origin::Client {
             return self.serve(request, origin);
         }
-        let (mut router, call) = (self.clone(), open_call(&request));
+        let mut router = self.clone();
+        let call = open_call(&request);
         Box::pin(async move {
             router.wait_open(call).await;
             router.serve(request, origin).await.map(etcd::convert_error)
@@ -217,7 +218,8 @@ impl Router {
         }
         let handler = handler.clone();
         Box::pin(async move {
-            let (call, arrived) = (open_call(&request), metrics.arrived);
+            let call = open_call(&request);
+            let arrived = metrics.arrived;
             let until = admission_deadline(request.headers(), arrived);
             if let Err(error) = call.admit(handler.is_endless, until).await {
                 metrics.finish(error.code);

@@ -53,7 +53,8 @@ impl PeerRouter {
         let Some(open) = self.clients.open.get() else {
             return reject(self.clients.starting());
         };
-        let (router, identity) = (self.clone(), open.services.node.raft.identity().clone());
+        let router = self.clone();
+        let identity = open.services.node.raft.identity().clone();
         let service = service_fn(move |request: tonic::Request<Streaming<CallMessage>>| {
             let mut router = router.clone();
             let responses = call_stream::serve(&identity, request, move |member, call| {

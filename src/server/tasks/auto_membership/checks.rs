@@ -66,7 +66,9 @@ mod tests {
 
     #[test]
     fn the_other_voters_must_be_a_majority_of_the_old_voters() {
-        let (voter, other, learner) = (member(1, true), member(2, true), member(3, false));
+        let voter = member(1, true);
+        let other = member(2, true);
+        let learner = member(3, false);
         assert!(check_majority(&[&voter, &other]).is_ok());
         assert!(check_majority(&[&voter, &learner]).is_err());
     }

@@ -51,7 +51,7 @@ impl Compactor {
             .is_some_and(|at| at.elapsed() < Duration::from_hours(1))
     }
 
-    /// Runs until the runtime ends.
+    /// Checks the history once per second. Runs until the runtime ends.
     pub async fn run(self: Arc<Self>) {
         let mut schedule = Schedule::new(self.config.retention, Instant::now());
         loop {

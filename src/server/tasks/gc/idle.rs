@@ -116,7 +116,8 @@ mod tests {
     fn an_idle_member_decides_until_pins_have_aged_and_then_seldom() {
         let start = Instant::now();
         let at = |second| start + Duration::from_secs(second);
-        let (mut period, mut decided) = (IdlePeriod::new(start), Vec::new());
+        let mut period = IdlePeriod::new(start);
+        let mut decided = Vec::new();
         for second in 0..60 {
             if !period.skips(at(second), false) {
                 period.record(at(second), false, 20_000);

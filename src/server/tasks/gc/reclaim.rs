@@ -93,7 +93,8 @@ impl GcWorker {
     async fn wait_compacted(&self) -> Result<(), JobError> {
         let requested = self.passes.compacted.load(Ordering::Relaxed);
         let wanted = requested.max(self.store.index().state().history.compacted);
-        let (mut previous, mut changed) = (None, Instant::now());
+        let mut previous = None;
+        let mut changed = Instant::now();
         loop {
             let state = self.store.index().state();
             let is_behind = state.compacted() < wanted;
@@ -134,7 +135,8 @@ impl GcWorker {
 
     /// Deletes the segments that are obsolete now. Returns false if a reader keeps some.
     async fn delete_when_unpinned(&self) -> bool {
-        let (mut pinned, started) = (self.store.pinned_segments(), Instant::now());
+        let mut pinned = self.store.pinned_segments();
+        let started = Instant::now();
         loop {
             self.delete_obsolete_files().await;
             let still_pinned = self.store.pinned_segments();

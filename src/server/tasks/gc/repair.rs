@@ -33,7 +33,8 @@ impl GcWorker {
 
     /// Makes one attempt for each corrupt segment that is due.
     pub(super) async fn repair_segments(self: &Arc<Self>) {
-        let (started, mut failed) = (Instant::now(), Vec::new());
+        let started = Instant::now();
+        let mut failed = Vec::new();
         for id in self.due_repairs().await {
             if self.state().paused {
                 return;
@@ -62,7 +63,8 @@ impl GcWorker {
         let store = self.store.clone();
         let updating = self.store.executor().spawn_blocking(move || update_marks(&store));
         let corrupt = updating.await.unwrap_or_default();
-        let (mut state, now) = (self.state(), Instant::now());
+        let mut state = self.state();
+        let now = Instant::now();
         state.repairs.retain(|id, _| corrupt.contains(id));
         let is_due = |id: &SegmentId| *state.repairs.entry(*id).or_insert(now) <= now;
         corrupt.into_iter().filter(is_due).collect()
@@ -89,7 +91,7 @@ impl GcWorker {
             .executor()
             .spawn_blocking(move || plan_repair(&super_version, id));
         let Some(job) = planning.await? else {
-            // The last entries may need a member for their commit that waits at the corrupt one.
+            // The commit of the last entries may need a member that waits at the corrupt entry.
             if let Some(last) = log
                 .segment(id)
                 .filter(|segment| segment.sealed)
@@ -102,7 +104,8 @@ impl GcWorker {
         // The segment is deleted only after a flush of the index. A copy that leaves no space for this flush,
         // or for the next start, would keep the disk full.
         let disk = self.write_controller.disk();
-        let (needed, free) = (job.copy_bytes + disk.reserve_bytes / 4, disk.free_bytes);
+        let needed = job.copy_bytes + disk.reserve_bytes / 4;
+        let free = disk.free_bytes;
         if job.copy_bytes > 0 && needed > free {
             return Err(JobError::NoSpace { needed, free });
         }

@@ -15,7 +15,7 @@ use crate::space::catch_up_controller::{CatchUpController, CatchUpInputs};
 const ROLE_INTERVAL: Duration = Duration::from_millis(100);
 
 impl GcWorker {
-    /// Runs until the runtime ends.
+    /// Repeats the decisions of the policy, and sets the rate of catch-up. Runs until the runtime ends.
     pub async fn monitor_space(self: Arc<Self>) {
         let mut catch_up_controller = CatchUpController::default();
         loop {
@@ -55,7 +55,7 @@ impl GcWorker {
             // stays.
             let is_urgent = !has_limit;
             if let Ok(follower) = self.raft.fullest_needed_follower(is_urgent).await {
-                let limit = follower.map(|(name, bytes)| (name, finished_bytes.saturating_add(bytes)));
+                let limit = follower.map(|free| (free.name, finished_bytes.saturating_add(free.put_bytes)));
                 self.write_controller.set_follower_limit(limit);
                 has_limit = true;
                 if is_urgent {
@@ -92,7 +92,8 @@ impl GcWorker {
     ) -> Result<Option<PlannedJob>, JobError> {
         // The blocking thread holds the lock, because it continues if the caller is cancelled.
         let decision_lock = self.decision_lock.clone().lock_owned().await;
-        let (worker, now) = (self.clone(), Instant::now().into_std());
+        let worker = self.clone();
+        let now = Instant::now().into_std();
         let log = self.raft.log_usage();
         let decided = self.store.executor().spawn_blocking(move || {
             let mut idle = decision_lock;
@@ -121,7 +122,8 @@ impl GcWorker {
 
     /// Returns the activity; `None` if the member is busy with work that [`Activity`] does not show.
     fn activity(&self, log: &policy::LogUsage, disk: Disk, request: Option<&JobRequest>) -> Option<Activity> {
-        let (store, readers) = (self.store.activity(), self.store.reader_pins().list());
+        let store = self.store.activity();
+        let readers = self.store.reader_pins().list();
         let needs_snapshot = self.raft.incoming_snapshot().step().is_some();
         let worker = self.state();
         let is_busy = needs_snapshot
@@ -182,7 +184,10 @@ impl GcWorker {
             .segments()
             .into_iter()
             .filter(|segment| segment.sealed);
-        log.segment_ends = Vec::from_iter(sealed.map(|segment| (segment.id, segment.last.unwrap_or(0))));
+        log.segment_ends = Vec::from_iter(sealed.map(|segment| policy::SegmentEnd {
+            segment: segment.id,
+            last_index: segment.last.unwrap_or(0),
+        }));
         let stats = self.store.segment_stats(log.applied)?;
         let applied = self.store.index().state();
         let readers = self.store.reader_pins().list();

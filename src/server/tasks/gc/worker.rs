@@ -182,7 +182,7 @@ impl GcWorker {
         self.wake.notify_one();
     }
 
-    /// Runs until the runtime ends.
+    /// Runs the repairs and the jobs that are due, until the runtime ends.
     pub(crate) async fn run(self: Arc<Self>) {
         loop {
             let _ = tokio::time::timeout(PLAN_INTERVAL, self.wake.notified()).await;
@@ -379,7 +379,8 @@ impl GcWorker {
             // A long purge has waited for a slow follower, which must not lower the pace of writers.
             self.record_pause(started.elapsed().saturating_sub(PURGE_WORK_MAX));
         }
-        let (worker, runtime) = (self.clone(), tokio::runtime::Handle::current());
+        let worker = self.clone();
+        let runtime = tokio::runtime::Handle::current();
         self.on_gc_thread(move || match job.reason {
             GcReason::Repair => worker.repair(&job, store_number, &runtime),
             _ => worker.rewrite(&job, store_number),

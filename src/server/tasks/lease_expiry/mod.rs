@@ -30,7 +30,7 @@ use nezha_store::system::Lease;
 use nezha_store::txn::Refusal;
 use nezha_store::{Store, command};
 pub use timers::LeaseOwner;
-use timers::{Timers, seconds_to_duration};
+use timers::{ExpiredLease, Timers, seconds_to_duration};
 
 use crate::metrics::LEASES;
 use crate::platform::Mutex;
@@ -238,7 +238,7 @@ impl Lessor {
             return;
         }
         let expired = self.state.lock().timers.take_expired(now, REVOKES_MAX);
-        for (id, grant_index) in expired {
+        for ExpiredLease { id, grant_index } in expired {
             let revoke = LogRequest::LeaseRevoke(LeaseRevoke { id, grant_index });
             let lessor = self.clone();
             tokio::spawn(async move {
@@ -328,7 +328,8 @@ impl Lessor {
     pub async fn renew(&self, ids: &[i64]) -> Result<Vec<i64>, ReadError> {
         let _renewal = Renewal::start(self, ids);
         self.raft.confirm_leader().await?;
-        let (mut ttls, mut checkpointed) = (Vec::with_capacity(ids.len()), Vec::new());
+        let mut ttls = Vec::with_capacity(ids.len());
+        let mut checkpointed = Vec::new();
         for &id in ids {
             let lease = self.restart_timer(id).await?;
             ttls.push(lease.map_or(0, |lease| lease.ttl));
@@ -455,7 +456,11 @@ mod tests {
             }
             state.grant(5, 1, &lease, now);
             load(&mut state);
-            assert_eq!(state.timers.take_expired(expires, 10), [(1, 7)]);
+            let expired = ExpiredLease {
+                id: 1,
+                grant_index: 7,
+            };
+            assert_eq!(state.timers.take_expired(expires, 10), [expired]);
 
             state.start_term(6);
             assert_eq!(state.timers.remaining(1, now), None);

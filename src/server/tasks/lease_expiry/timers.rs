@@ -59,6 +59,14 @@ pub(super) struct Remaining {
     pub(super) remaining: Duration,
 }
 
+/// A lease whose timer has expired.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct ExpiredLease {
+    pub(super) id: i64,
+    /// Log index of its grant, which distinguishes it from a later lease with the same id.
+    pub(super) grant_index: u64,
+}
+
 impl Timers {
     /// Adds a lease. Does nothing if there is the same or a newer one with this id.
     pub(super) fn insert(&mut self, id: i64, lease: &Lease, expires: Instant) {
@@ -80,7 +88,8 @@ impl Timers {
         self.by_expiry.insert(timer.position(id));
         self.by_id.insert(id, timer);
         if lease.user_id != 0 {
-            let (connection, host) = (Arc::default(), self.user_counter(lease.user_id));
+            let connection = Arc::default();
+            let host = self.user_counter(lease.user_id);
             self.set_owner(id, LeaseOwner { connection, host });
         }
     }
@@ -118,9 +127,8 @@ impl Timers {
         true
     }
 
-    /// Returns id and log index of the grant of up to `max` expired leases. Their revocation must be
-    /// proposed.
-    pub(super) fn take_expired(&mut self, now: Instant, max: usize) -> Vec<(i64, u64)> {
+    /// Returns up to `max` expired leases. Their revocation must be proposed.
+    pub(super) fn take_expired(&mut self, now: Instant, max: usize) -> Vec<ExpiredLease> {
         let expired = |queue| {
             let expired = self
                 .by_expiry
@@ -138,7 +146,10 @@ impl Timers {
             if let Some(timer) = self.by_id.get_mut(&id) {
                 timer.revoke_pending = true;
                 self.by_expiry.remove(&timer.position(id));
-                taken.push((id, timer.grant_index));
+                taken.push(ExpiredLease {
+                    id,
+                    grant_index: timer.grant_index,
+                });
             }
         }
         taken
@@ -162,7 +173,6 @@ impl Timers {
         }
     }
 
-    /// Extends all leases.
     pub(super) fn extend_all(&mut self, by: Duration) {
         self.by_expiry.clear();
         for (id, timer) in &mut self.by_id {
@@ -276,10 +286,16 @@ mod tests {
         }
     }
 
+    fn expired(id: i64, grant_index: u64) -> ExpiredLease {
+        ExpiredLease { id, grant_index }
+    }
+
     /// Regression: a lease, and its lock, stayed until all leases of another client were revoked.
     #[tokio::test]
     async fn many_expired_leases_of_one_client_do_not_delay_those_of_others() {
-        let (start, mut timers, owner) = (Instant::now(), Timers::default(), LeaseOwner::default());
+        let start = Instant::now();
+        let mut timers = Timers::default();
+        let owner = LeaseOwner::default();
         for id in 1..5000 {
             timers.insert(id, &lease(2, 7), start);
             timers.set_owner(id, owner.clone());
@@ -289,7 +305,7 @@ mod tests {
         assert!(
             timers
                 .take_expired(start + SECOND, 2 * MANY_LEASES)
-                .contains(&(5000, 7))
+                .contains(&expired(5000, 7))
         );
         assert_eq!(timers.take_expired(start + SECOND, 5000).len(), 3000);
     }
@@ -303,7 +319,7 @@ mod tests {
         }
         assert_eq!(timers.take_expired(start + 4 * SECOND, 9), []);
         timers.start_renewal(2);
-        assert_eq!(timers.take_expired(start + 10 * SECOND, 9), [(1, 7)]);
+        assert_eq!(timers.take_expired(start + 10 * SECOND, 9), [expired(1, 7)]);
         assert!(
             !timers.renew(1, &lease(10, 7), start),
             "its revocation is proposed"
@@ -311,9 +327,13 @@ mod tests {
         assert!(timers.renew(2, &lease(5, 7), start + 10 * SECOND));
         timers.end_renewal(2);
         assert_eq!(timers.take_expired(start + 14 * SECOND, 9), []);
-        assert_eq!(timers.take_expired(start + 15 * SECOND, 9), [(2, 7)]);
+        assert_eq!(timers.take_expired(start + 15 * SECOND, 9), [expired(2, 7)]);
         timers.revoked(2, 7, false);
-        assert_eq!(timers.take_expired(start + 15 * SECOND, 9), [(2, 7)], "again");
+        assert_eq!(
+            timers.take_expired(start + 15 * SECOND, 9),
+            [expired(2, 7)],
+            "again"
+        );
         timers.revoked(2, 7, true);
         assert_eq!(timers.remaining(2, start), None);
         timers.extend_all(2 * SECOND);
@@ -325,7 +345,7 @@ mod tests {
         let start = Instant::now();
         let mut timers = Timers::default();
         timers.insert(1, &lease(5, 7), start + 5 * SECOND);
-        assert_eq!(timers.take_expired(start + 5 * SECOND, 9), [(1, 7)]);
+        assert_eq!(timers.take_expired(start + 5 * SECOND, 9), [expired(1, 7)]);
         timers.insert(1, &lease(50, 9), start + 50 * SECOND);
         timers.revoked(1, 7, true);
         assert_eq!(timers.remaining(1, start), Some(50 * SECOND));

@@ -7,6 +7,7 @@ use futures::FutureExt;
 use futures::future::join_all;
 
 use super::*;
+use crate::watch::change_index::ChangeIndexStats;
 use crate::watch::range_index::tests::COMPARISONS;
 
 const KEYS: usize = 4000;
@@ -116,7 +117,7 @@ async fn small_watches_do_not_scan_a_large_revision() {
         COMPARISONS.set(0);
         assert_eq!(count_all_events(&mut clients).await, WATCHES * 3 / 2);
         assert!(COMPARISONS.get() < KEYS * WATCHES / 8, "{}", COMPARISONS.get());
-        assert_eq!(fixture.hub.change_index.stats().0, 1);
+        assert_eq!(fixture.hub.change_index.stats().built, 1);
     }
 }
 
@@ -134,7 +135,7 @@ async fn resumed_watches_share_their_reads_of_a_history_that_exceeds_the_change_
         })
         .await;
         assert_eq!(count_all_events(&mut clients).await, WATCHES);
-        let (built, _, bytes) = fixture.hub.change_index.stats();
+        let ChangeIndexStats { built, bytes, .. } = fixture.hub.change_index.stats();
         assert!(
             built < 10 * revisions && bytes <= INDEX_BYTES,
             "{built} spans, {bytes} bytes"
@@ -150,7 +151,7 @@ async fn small_spans_are_merged() {
         let mut client = fixture.watch([watch(&key(KEYS - 1), "", start)]).await;
         assert_eq!(count_events(&mut client).await, 1);
     }
-    let (built, spans, _) = fixture.hub.change_index.stats();
+    let ChangeIndexStats { built, spans, .. } = fixture.hub.change_index.stats();
     assert!(built == next - 2 && spans <= 8, "{built} built, {spans} left");
 }
 
@@ -209,7 +210,8 @@ async fn a_watch_does_not_read_the_changes_that_its_filter_omits() {
 #[test]
 fn many_subscriptions_are_not_notified_on_an_async_worker() {
     let mut fixture = Fixture::new(1 << 20, 1 << 20);
-    let (hub, watch) = (fixture.hub.clone(), watch("k", "", 0));
+    let hub = fixture.hub.clone();
+    let watch = watch("k", "", 0);
     let watchers = Vec::from_iter((0..2000).map(|group| hub.open(group, Arc::default())));
     // The simulated index refuses every third revision.
     let mut is_applied_in_task = |key| {

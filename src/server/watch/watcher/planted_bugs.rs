@@ -5,14 +5,16 @@ use nezha_store::index::{IndexEntry, ValueLocation};
 use nezha_vlog::Command;
 
 use crate::watch::event::EventFiles;
+use crate::watch::selection::Selection;
 use crate::watch::{WatchHub, Watcher};
 
 impl Watcher {
     /// `slow-watch-loses-event`: each watch skips its first revision in a page, unless it is still at its
     /// start.
     pub(super) fn skip_revision(&mut self) {
-        for (id, (events, _)) in &mut self.round.page.selections {
-            let (state, first) = (&self.watches[id], events.first().map(|event| event.revision()));
+        for (id, Selection { events, .. }) in &mut self.round.page.selections {
+            let state = &self.watches[id];
+            let first = events.first().map(|event| event.revision());
             events
                 .retain(|event| state.next == state.watch.start_revision || Some(event.revision()) != first);
         }

@@ -48,7 +48,8 @@ fn a_large_delete_is_atomic_and_bypasses_the_memtable() {
             bytes_max: 170 * KEYS as u64,
             clock_ms: 0,
         }));
-        let (id, grant_index) = (7, machine.grant(7));
+        let id = 7;
+        let grant_index = machine.grant(7);
         let leased = |n| PutRequest {
             key: key(n),
             lease: id,
@@ -65,7 +66,8 @@ fn a_large_delete_is_atomic_and_bypasses_the_memtable() {
             machine.txn(txn(vec![], vec![delete("k", "l")], vec![]))
         };
 
-        let (result, after) = (result.unwrap(), index.view().unwrap());
+        let result = result.unwrap();
+        let after = index.view().unwrap();
         assert_eq!(index.flushed(), before.state().applied, "an ingestion flushes");
         assert_eq!(before.lease_keys(id).unwrap().len(), KEYS);
         assert!(machine.keys().is_empty() && after.lease_keys(id).unwrap().is_empty());

@@ -4,7 +4,8 @@
 use super::*;
 
 fn try_apply(node: &Fixture) -> bool {
-    let (store, applied) = (&node.store, node.store.applied_index());
+    let store = &node.store;
+    let applied = node.store.applied_index();
     let entries = store.log().entries_without_values(applied + 1..u64::MAX, 16);
     let before = store.index().state();
     match store.try_apply(&entries.unwrap(), &ApplyContext::default()) {

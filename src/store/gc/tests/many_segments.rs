@@ -56,7 +56,8 @@ impl Fixture {
 
 #[test]
 fn gc_handles_ten_thousand_segments() {
-    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let fs = CrashFs::new();
+    let engine = Arc::new(MapEngine::default());
     let mut node = open(&fs, &engine);
     node.fill(0..SEGMENTS);
     assert!(node.store.log().segments().len() as u64 > SEGMENTS);

@@ -9,7 +9,8 @@ fn with_memory(gc_memory_bytes: u64, seed: u64) -> Fixture {
         gc_memory_bytes,
         ..options()
     };
-    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let fs = CrashFs::new();
+    let engine = Arc::new(MapEngine::default());
     fill(Fixture::open_with(Arc::new(fs), engine, options).unwrap(), seed)
 }
 
@@ -22,7 +23,8 @@ fn run_checked(node: &Fixture, job: &GcJob) -> bool {
             .iter()
             .any(|name| name.to_string_lossy().starts_with("spill"))
     };
-    let (mut has_spilled, number) = (false, node.store.super_version().number);
+    let mut has_spilled = false;
+    let number = node.store.super_version().number;
     let mut on_step = |_| {
         has_spilled |= has_spill_files();
         ControlFlow::Continue(())
@@ -82,7 +84,8 @@ fn a_merge_of_many_runs_needs_no_space_for_garbage() {
         gc_memory_bytes: 1 << 20,
         ..options()
     };
-    let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+    let fs = CrashFs::new();
+    let engine = Arc::new(MapEngine::default());
     let mut node = Fixture::open_with(Arc::new(fs.clone()), engine, options).unwrap();
     for run in 0..4 {
         node.put(&[b'a', run], &[run; 100]);

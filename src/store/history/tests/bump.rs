@@ -9,7 +9,8 @@ const BUMPED: u64 = 1 << 52;
 fn bump(store: &mut HistoryStore, revision: u64) -> Result<u64, Refusal> {
     store.node.apply();
     store.node.request(Request::ForceRevision(revision));
-    let (last, store) = (store.node.last(), &store.node.store);
+    let last = store.node.last();
+    let store = &store.node.store;
     let entries = store.log().entries_without_values(last..u64::MAX, 1).unwrap();
     let mut results = store.apply(entries, &ApplyContext::default()).unwrap();
     results.remove(0).map(|result| result.revision)

@@ -13,7 +13,8 @@ use crate::system::auth::Caller;
 fn run(store: &mut HistoryStore, command: Command) -> Result<u64, Refusal> {
     store.node.apply();
     store.node.command(command);
-    let (last, store) = (store.node.last(), &store.node.store);
+    let last = store.node.last();
+    let store = &store.node.store;
     let entries = store.log().entries_without_values(last..u64::MAX, 1).unwrap();
     let mut results = store.apply(entries, &ApplyContext::default()).unwrap();
     results.remove(0).map(|result| result.revision)
@@ -183,7 +184,8 @@ fn imported_permissions_are_sorted_and_merged() {
         allow(Type::Write, "d"),
         allow(Type::Read, "a"),
     ];
-    let (mut store, name) = (HistoryStore::new(0), "role".to_owned());
+    let mut store = HistoryStore::new(0);
+    let name = "role".to_owned();
     store.node.command(step(1, Begin, |_| {}));
     store.node.command(step(1, Finish, |request| {
         request.roles.push(ImportRole { name, permissions })

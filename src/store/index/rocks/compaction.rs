@@ -36,7 +36,9 @@ impl RocksIndex {
     fn estimate_garbage(&self) -> Result<(u64, u64), IndexError> {
         let files = self.table_files()?;
         let bottom = bottom_level(&files);
-        let (mut bytes, mut rows, mut upper_rows) = (0, 0, 0);
+        let mut bytes = 0;
+        let mut rows = 0;
+        let mut upper_rows = 0;
         for file in &files {
             bytes += file.size as u64;
             rows += file.num_entries;

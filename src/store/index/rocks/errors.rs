@@ -18,7 +18,8 @@ pub(super) fn decode_error(dir: &Path, error: DecodeError) -> IndexError {
 
 /// Converts an error of RocksDB during `op`.
 pub(super) fn engine_error(op: &'static str, dir: &Path, error: &rocksdb::Error) -> IndexError {
-    let (dir, detail) = (dir.to_path_buf(), error.to_string());
+    let dir = dir.to_path_buf();
+    let detail = error.to_string();
     // The name of the manifest in RocksDB's file CURRENT has no checksum.
     let lacks_manifest = detail.contains("MANIFEST") && detail.contains("No such file");
     if error.kind() != ErrorKind::Corruption && !lacks_manifest {

@@ -434,7 +434,8 @@ impl Index for RocksIndex {
         if inner.flushed.commits < captured.commits {
             inner.flushed = captured;
         }
-        let (flushed, now) = (inner.flushed.applied, inner.state.applied);
+        let flushed = inner.flushed.applied;
+        let now = inner.state.applied;
         assert!(
             flushed.map(|id| id.index) <= now.map(|id| id.index),
             "I8: flushed {flushed:?} is beyond applied {now:?}"

@@ -51,7 +51,9 @@ fn pages(index: &dyn Index, prefix: &[u8], delimiter: &[u8], sizes: bool) -> Vec
         ..ListChildrenRequest::default()
     };
     let (start, end) = prefix_range(prefix);
-    let (mut range, mut pages, view) = (key_range(&start, &end), Vec::new(), index.view().unwrap());
+    let mut range = key_range(&start, &end);
+    let mut pages = Vec::new();
+    let view = index.view().unwrap();
     loop {
         let page = list_children(&*view, range.clone(), &request).unwrap();
         pages.push(page.children);
@@ -88,7 +90,8 @@ fn expected(model: &Model, prefix: &[u8], delimiter: u8, sizes: bool) -> Vec<Chi
 fn children_and_their_sizes_equal_a_model() {
     const BYTES: [u8; 5] = [0, 1, b'/', b'0', 0xff];
     for seed in seeds(5) {
-        let (_seed, mut rng) = (PrintSeedOnPanic(seed), StdRng::seed_from_u64(seed));
+        let _seed = PrintSeedOnPanic(seed);
+        let mut rng = StdRng::seed_from_u64(seed);
         let mut model = Model::new();
         for _ in 0..600 {
             let key = (0..rng.random_range(1..7))

@@ -35,7 +35,8 @@ fn setup() -> Setup {
 }
 
 fn setup_with(options: StoreOptions) -> Setup {
-    let (fs, counts) = (CrashFs::new(), Arc::<Counts>::default());
+    let fs = CrashFs::new();
+    let counts = Arc::<Counts>::default();
     let counting = CountingFs {
         fs: fs.clone(),
         counts: Arc::clone(&counts),
@@ -111,7 +112,8 @@ fn run_gc(node: &Fixture, level: u8) {
 fn read_all(node: &Fixture, reverse: bool, submit_after: Option<usize>) -> Vec<(Vec<u8>, Vec<u8>, u64)> {
     let super_version = node.store.super_version();
     let mut reader = ValueReader::new(Arc::clone(&super_version));
-    let (mut pushed, mut rows) = (Vec::new(), Vec::new());
+    let mut pushed = Vec::new();
+    let mut rows = Vec::new();
     let mut take = |reader: &mut ValueReader| {
         while let Some(row) = reader.pop().unwrap() {
             let value = row.value();

@@ -213,8 +213,10 @@ fn a_huge_frame_is_refused_before_it_is_buffered() {
 
 /// Returns a snapshot with valid checksums that lacks some items.
 fn without(is_omitted: fn(&Item) -> bool) -> Vec<u8> {
-    let (complete, mut bytes) = (exported(), Vec::new());
-    let (mut input, mut reader) = (&complete[..], crate::snapshot::format::SnapshotFrames::default());
+    let complete = exported();
+    let mut bytes = Vec::new();
+    let mut input = &complete[..];
+    let mut reader = crate::snapshot::format::SnapshotFrames::default();
     let mut frames = FrameWriter::start(&mut bytes).unwrap();
     while let Some((item, record)) = reader.read(&mut input).unwrap() {
         if !is_omitted(&item) && !matches!(item, Item::End(())) {

@@ -93,7 +93,8 @@ pub(super) struct Replica<'a> {
 
 impl<'a> Replica<'a> {
     pub fn new(profile: Profile, sequence: &'a Sequence, seed: u64) -> Replica<'a> {
-        let (fs, engine) = (CrashFs::new(), Arc::new(MapEngine::default()));
+        let fs = CrashFs::new();
+        let engine = Arc::new(MapEngine::default());
         let node = open(&fs, &engine, &profile).unwrap();
         Replica {
             profile,
@@ -348,7 +349,8 @@ impl<'a> Replica<'a> {
         if let Some(last) = last.filter(|last| *last > self.purged() && *last <= flushed)
             && self.rng.random_range(0..4) != 0
         {
-            let (at, log) = (self.sequence.log_id(last), self.node.store.log());
+            let at = self.sequence.log_id(last);
+            let log = self.node.store.log();
             let log_error = |e| StoreError::log(&self.node.store.data().log_dir(), e);
             log.purge(at, Box::new(|_| {})).map_err(log_error)?;
             while self.node.writer.step().map_err(log_error)?.is_some() {}
@@ -440,7 +442,8 @@ impl<'a> Replica<'a> {
     /// Simulates a power cut or a killed process: any part of the unsynced data may be lost.
     pub fn crash(&mut self) {
         self.pinned.clear();
-        let (written, applied) = (self.written, self.applied());
+        let written = self.written;
+        let applied = self.applied();
         self.fs = match self.rng.random_range(0..3) {
             0 => self.fs.fork(),
             _ => self.fs.crash(self.rng.random()),

@@ -187,7 +187,8 @@ const REPAIR_STEPS: &[Expected] = &[
 fn run_gc_while_writing(subject: &mut Subject, job: &GcJob, rng: &mut StdRng) -> u64 {
     let Subject { node, model, .. } = subject;
     let store = &*node.store.clone();
-    let (mut records, segments) = (0, store.log().segments().len());
+    let mut records = 0;
+    let segments = store.log().segments().len();
     let mut on_step = |step| {
         if matches!(step, GcStep::Search(_)) {
             return ControlFlow::Continue(());
@@ -236,7 +237,8 @@ fn run_jobs(seed: u64) -> (Counts, u64) {
 
 #[test]
 fn crash_at_any_step_of_a_gc_job() {
-    let (mut total, mut overtaken) = (Counts::new(), 0);
+    let mut total = Counts::new();
+    let mut overtaken = 0;
     for seed in seeds(6) {
         let _guard = PrintSeedOnPanic(seed);
         let (counts, count) = run_jobs(seed);
@@ -254,7 +256,8 @@ fn send(sender: &Subject, receiver: &Subject) -> SnapshotStager {
     let super_version = sender.node.store.super_version();
     receiver.recorder.enter(Phase::Stage);
     let mut staging = receiver.node.store.stage().unwrap();
-    let (mut rows, mut deleted) = (0, crate::gc::obsolete_files::DeletedFiles::default());
+    let mut rows = 0;
+    let mut deleted = crate::gc::obsolete_files::DeletedFiles::default();
     let mut visit = |item| {
         let ScanItem::Row { key, entry } = item else {
             return ControlFlow::Continue(());
@@ -264,7 +267,8 @@ fn send(sender: &Subject, receiver: &Subject) -> SnapshotStager {
         }
         if rows == 5 {
             sender.recorder.enter(Phase::RewriteWhileSending);
-            let (node, number) = (&sender.node, super_version.number);
+            let node = &sender.node;
+            let number = super_version.number;
             let job = job(inputs(node), 1);
             let done = rewrite(&node.store, &job, number, &mut |_| ControlFlow::Continue(())).unwrap();
             assert!(done.finished);
@@ -376,7 +380,8 @@ fn crash_at_any_step_of_a_job_that_an_install_stops() {
         let at = meta().applied.unwrap();
         receiver.model().new.insert(at.index, rows);
         receiver.recorder.enter(Phase::RewriteReplaced);
-        let (store, model) = (&receiver.node.store, &receiver.model);
+        let store = &receiver.node.store;
+        let model = &receiver.model;
         let mut records = 0;
         let mut on_step = |step| {
             records += u64::from(matches!(step, GcStep::Copy(_)));
@@ -405,7 +410,8 @@ fn crash_at_any_step_of_a_repair() {
         let mut subject = receiver(seed, &mut rng);
         // Recovery refuses a corrupt last write.
         let long_values = |subject: &Subject| {
-            let (mut rows, last) = (subject.model().rows(), subject.node.last());
+            let mut rows = subject.model().rows();
+            let last = subject.node.last();
             rows.retain(|_, (value, index)| value.len() >= 1000 && *index < last);
             rows
         };

@@ -97,7 +97,8 @@ impl Subject {
         }));
         let reopened = Arc::new(Mutex::new(Counts::new()));
         let check = {
-            let (model, reopened) = (model.clone(), reopened.clone());
+            let model = model.clone();
+            let reopened = reopened.clone();
             move |crash: Crash| {
                 let model = lock(&model);
                 if crash.first {
@@ -107,7 +108,8 @@ impl Subject {
             }
         };
         let recorder = Recorder::new(CrashFs::new(), Arc::default(), seed, Arc::new(check));
-        let (fs, engine) = (StepFs(recorder.clone()), StepEngine(recorder.clone()));
+        let fs = StepFs(recorder.clone());
+        let engine = StepEngine(recorder.clone());
         let node = Fixture::open_with(Arc::new(fs), Arc::new(engine), options()).unwrap();
         Subject {
             node,
@@ -143,7 +145,8 @@ impl Subject {
 
 /// Syncs and applies a random write, which counts as acknowledged after the sync.
 pub fn write(node: &mut Fixture, model: &Mutex<Promised>, rng: &mut StdRng) {
-    let (write, index) = (KeyWrite::random(rng, 6), node.last() + 1);
+    let write = KeyWrite::random(rng, 6);
+    let index = node.last() + 1;
     let rows = write.after(lock(model).rows(), index);
     lock(model).history().insert(index, rows);
     node.command(write.command());
@@ -246,7 +249,8 @@ fn needed(store: &Store, purged: Option<LogId>) -> BTreeSet<PathBuf> {
     let super_version = store.super_version();
     let live = super_version.index().live_bytes();
     let mut needed = BTreeSet::from([store.data().current_path()]);
-    let (mut last, purged) = (None, purged.map(|id| id.index));
+    let mut last = None;
+    let purged = purged.map(|id| id.index);
     for segment in store.log().segments() {
         last = last.max(segment.last);
         if !segment.sealed || last > purged || live.contains_key(&segment.id) {

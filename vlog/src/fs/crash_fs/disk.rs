@@ -20,13 +20,13 @@ pub enum FsOperation {
     Write,
     /// `sync_data`.
     Sync,
-    /// `sync_dir`.
+    /// Syncing a directory.
     SyncDir,
     /// Creating a file.
     Create,
     /// Renaming, removing.
     Name,
-    /// `set_len`.
+    /// Truncating or extending a file.
     SetLen,
 }
 

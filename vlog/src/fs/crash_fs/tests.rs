@@ -161,7 +161,8 @@ fn power_fails_at_the_nth_operation_of_a_kind() {
 #[test]
 fn power_fails_at_the_nth_operation_on_a_path() {
     let (fs, file, path) = with_file(b"abc");
-    let (other, current) = (Path::new("/d/other"), Path::new("/d/CURRENT"));
+    let other = Path::new("/d/other");
+    let current = Path::new("/d/CURRENT");
     fs.halt_at_path("CURRENT", 1);
     file.sync_data().unwrap();
     fs.rename(path, other).unwrap();

@@ -25,13 +25,13 @@ pub fn read_all(log: &Log) -> Vec<Entry> {
     entries
 }
 
-pub fn read_metas(log: &Log) -> Vec<Entry> {
+pub fn read_without_values(log: &Log) -> Vec<Entry> {
     let end = log.last_log_id().map_or(0, |last| last.index + 1);
     log.entries_without_values(log.first_index()..end, 64)
         .expect("no corruption")
 }
 
-/// Compares metadata with its entry, and reads the values.
+/// Compares an entry without values with the complete entry, and reads the values.
 pub fn check_meta(log: &Log, meta: &Entry, entry: &Entry) {
     assert_eq!(meta.log_id, entry.log_id);
     match (&meta.payload, &entry.payload) {

@@ -33,7 +33,8 @@ pub fn check_corruption(history: &mut History) {
     {
         let has_groups = header != newest.id || newest.bytes > 160;
         if has_groups {
-            let (offset, bit) = (history.rng.random_range(0..160), history.rng.random_range(0..8));
+            let offset = history.rng.random_range(0..160);
+            let bit = history.rng.random_range(0..8);
             let expect = RecoveryCase::SegmentHeaderCorrupt;
             fails_with(history, expect, |fs, at| fs.flip_bit(&at(header), offset, bit));
             unknown_version(history, header);
@@ -126,10 +127,8 @@ fn last_group_corrupt(history: &mut History, newest: SegmentId, items: &[Item]) 
     });
     let Some(last) = last else { return };
     for _ in 0..5 {
-        let (offset, bit) = (
-            history.rng.random_range(last.offset..last.end()),
-            history.rng.random_range(0..8),
-        );
+        let offset = history.rng.random_range(last.offset..last.end());
+        let bit = history.rng.random_range(0..8);
         fails_with(history, RecoveryCase::LastGroupCorrupt, |fs, at| {
             fs.flip_bit(&at(newest), offset, bit)
         });

@@ -287,7 +287,8 @@ impl History {
 
     /// Checks that submitted writes are visible immediately.
     fn check_visible(&self) {
-        let (log, model) = (self.log(), &self.submitted);
+        let log = self.log();
+        let model = &self.submitted;
         assert_eq!(log.last_log_id(), model.last);
         assert_eq!(
             (log.vote(), log.purged(), log.committed()),
@@ -329,7 +330,8 @@ impl History {
     }
 
     fn read(&mut self) {
-        let (log, model) = (self.log.as_ref().expect("open").0.clone(), &self.submitted);
+        let log = self.log.as_ref().expect("open").0.clone();
+        let model = &self.submitted;
         let start = self
             .rng
             .random_range(0..=model.last.map_or(1, |last| last.index + 1));

@@ -31,7 +31,7 @@ fn take(fault: &AtomicU64) -> bool {
         .is_ok()
 }
 
-/// The store.
+/// A store that keeps its rows in memory.
 #[derive(Debug, Default)]
 pub(crate) struct Fake {
     pub(crate) rows: Mutex<BTreeMap<Bytes, Bytes>>,

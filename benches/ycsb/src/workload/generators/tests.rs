@@ -28,7 +28,8 @@ fn histogram(chooser: &mut KeyChooser, existing: u64, places: usize) -> Vec<usiz
 }
 
 fn assert_share(count: usize, expected: f64, what: &str) {
-    let (n, p) = (DRAWS as f64, expected);
+    let n = DRAWS as f64;
+    let p = expected;
     let bound = 5.0 * (n * p * (1.0 - p)).sqrt() + 1.0;
     let difference = (count as f64 - n * p).abs();
     assert!(difference <= bound, "{what}: {count} for {}", n * p);
@@ -210,7 +211,8 @@ fn scan_lengths_stay_within_their_bounds() {
         min: 3,
         extra: Zipfian::new(4),
     };
-    let (mut flat, mut skewed) = ([0_usize; 7], [0_usize; 7]);
+    let mut flat = [0_usize; 7];
+    let mut skewed = [0_usize; 7];
     for _ in 0..DRAWS {
         flat[uniform.choose(&mut random) as usize] += 1;
         skewed[zipfian.choose(&mut random) as usize] += 1;

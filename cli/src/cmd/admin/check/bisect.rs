@@ -20,9 +20,9 @@ pub async fn first_inconsistency(
     comparer: &Comparer,
     replicas: &[&Member],
     range: &HashRequest,
-    keys: u64,
+    mut keys: u64,
 ) -> Option<DifferingKey> {
-    let (mut range, mut keys) = (range.clone(), keys);
+    let mut range = range.clone();
     range.history_start = 0;
     range.system_start = None;
     while keys > 1 {

@@ -42,7 +42,8 @@ impl Parts {
     /// Returns the hash of the current part for each replica. Shrinks the part while it takes too long.
     pub async fn hash<R: Replicas>(&mut self, replicas: &R) -> Vec<Result<HashResponse, R::Error>> {
         loop {
-            let (started, keys) = (Instant::now(), self.request.limit_keys);
+            let started = Instant::now();
+            let keys = self.request.limit_keys;
             let time_max = if keys > 1 { TIME_MAX } else { Duration::MAX };
             let hashed = timeout(time_max, hash_at_common_index(replicas, &self.request)).await;
             if let Ok(results) = hashed {
@@ -136,7 +137,8 @@ mod tests {
     async fn many_keys_and_slow_keys_are_hashed_with_steady_progress() {
         for (keys, micros_per_key) in [(1_000_000_000, 30), (100, 100_000_000)] {
             let replica = Numbers { keys, micros_per_key };
-            let (mut parts, mut total) = (Parts::new(&HashRequest::default()), HashResponse::default());
+            let mut parts = Parts::new(&HashRequest::default());
+            let mut total = HashResponse::default();
             loop {
                 let started = Instant::now();
                 let hash = parts.hash(&replica).await.remove(0).unwrap();
@@ -154,7 +156,8 @@ mod tests {
     #[test]
     fn a_repeated_difference_stays_in_the_total() {
         let twice = |byte: u8| {
-            let (mut total, hash) = (HashResponse::default(), vec![byte; 32].into());
+            let mut total = HashResponse::default();
+            let hash = vec![byte; 32].into();
             let part = HashResponse {
                 hash,
                 ..HashResponse::default()

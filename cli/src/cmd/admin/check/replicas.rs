@@ -104,7 +104,8 @@ async fn compare(context: &Context, range: &HashRequest) -> Result<ReplicasRepor
     };
     let mut totals: Vec<HashResult> = replicas.iter().map(|_| Ok(HashResponse::default())).collect();
     let mut progress = ByteProgress::new(context, "compared", estimate_bytes(&comparer, range).await);
-    let (mut parts, mut part_count) = (Parts::new(range), 0);
+    let mut parts = Parts::new(range);
+    let mut part_count = 0;
     let mut inconsistency = None;
     // Continues after a difference, because the members of the majority may differ in a later part.
     loop {
@@ -386,10 +387,10 @@ impl ReplicasReport {
             keys_only: self.keys_only,
             replicas: replicas.collect(),
             first_difference: self.inconsistency.as_ref().map(|found| {
-                let (key, key_encoding) = context.encoding.json(&found.key);
+                let key = context.encoding.json(&found.key);
                 DifferenceJson {
-                    key,
-                    key_encoding,
+                    key: key.text,
+                    key_encoding: key.encoding,
                     present_on: &found.present_on,
                     missing_on: &found.missing_on,
                 }

@@ -116,7 +116,8 @@ pub fn progress(job: &GcJob) -> String {
         return "nothing to copy".into();
     }
     if job.copied_bytes == 0 && job.read_bytes > 0 {
-        let (read, all) = (format_bytes(job.read_bytes), format_bytes(job.input_bytes));
+        let read = format_bytes(job.read_bytes);
+        let all = format_bytes(job.input_bytes);
         return format!("{read} of {all} read");
     }
     // Rounded down: 100% only if all is copied.

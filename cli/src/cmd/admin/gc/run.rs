@@ -105,7 +105,8 @@ async fn run_and_wait(
 ) -> Result<Outcome, ClientError> {
     let (_, before) = client.gc_status(endpoint).await?;
     client.gc_run(endpoint).await?;
-    let (mut after, mut outage) = (before.clone(), None);
+    let mut after = before.clone();
+    let mut outage = None;
     let result = tokio::select! {
         biased;
         result = wait(client, endpoint, &mut after, &mut outage, &mut progress) => result,
@@ -144,7 +145,8 @@ async fn wait(
     loop {
         match client.gc_status(endpoint).await {
             Ok((_, new)) => {
-                (*status, *outage) = (new, None);
+                *status = new;
+                *outage = None;
                 progress.show(status.job.as_ref());
                 match (&status.job, status.requested) {
                     // Automatic jobs may continue.

@@ -53,7 +53,6 @@ const PIN_HEADER: [&str; 4] = ["NODE", "PINNED FILE", "BYTES", "REASON"];
 /// Maximum number of pinned files in the table; JSON has all of them.
 const PINS_SHOWN_MAX: usize = 10;
 
-/// Gc status of one endpoint.
 struct EndpointGcStatus {
     endpoint: String,
     result: Result<(ResponseHeader, GcStatusResponse), ClientError>,

@@ -106,19 +106,19 @@ async fn delete_range(context: &Context, key: Vec<u8>, args: DelArgs) -> Result<
         _ => {}
     }
     let prefix = common_prefix(&request);
-    let (response, revision) = parts::delete(context, request).await?;
+    let range = parts::delete(context, request).await?;
     let json = DelJson {
         succeeded: true,
-        deleted: response.deleted.cast_unsigned(),
+        deleted: range.response.deleted.cast_unsigned(),
         mod_revision: None,
-        header: response.header.into(),
+        header: range.response.header.into(),
     };
     context
         .progress
         .set(format!("{} keys were deleted", json.deleted));
     show(context, &json)?;
     if json.deleted > 0 {
-        print_undo(context, &[prefix], revision).await;
+        print_undo(context, &[prefix], range.first_revision).await;
     }
     Ok(())
 }

@@ -15,17 +15,24 @@ use crate::context::Context;
 const PART_KEYS: u64 = 10_000;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Deletes a range, atomically if possible. Returns the last response with the total number of keys, and the
-/// revision of the first one.
+/// The result of deleting a range in one or more parts.
+pub(super) struct DeletedRange {
+    /// The response to the last part, with the number of keys that all parts have deleted.
+    pub(super) response: DeleteRangeResponse,
+    /// The revision in the response to the first part.
+    pub(super) first_revision: u64,
+}
+
+/// Deletes a range, atomically if possible.
 pub(super) async fn delete(
     context: &Context,
     request: DeleteRangeRequest,
-) -> Result<(DeleteRangeResponse, u64), ClientError> {
+) -> Result<DeletedRange, ClientError> {
     match context.client.delete_range(request.clone()).await {
-        Ok(response) => {
-            let revision = revision_of(&response);
-            Ok((response, revision))
-        }
+        Ok(response) => Ok(DeletedRange {
+            first_revision: revision_of(&response),
+            response,
+        }),
         Err(error) if has_too_many_keys(&error) => {
             errln!("warning: too many keys for one request; deleting in parts, which is not atomic");
             let result = delete_in_parts(context, request).await;
@@ -46,8 +53,9 @@ fn has_too_many_keys(error: &ClientError) -> bool {
 async fn delete_in_parts(
     context: &Context,
     mut rest: DeleteRangeRequest,
-) -> Result<(DeleteRangeResponse, u64), ClientError> {
-    let (mut deleted, mut first_revision) = (0, u64::MAX);
+) -> Result<DeletedRange, ClientError> {
+    let mut deleted = 0;
+    let mut first_revision = u64::MAX;
     let mut report_at = Instant::now();
     context.progress.set("no key was deleted".to_owned());
     loop {
@@ -62,7 +70,10 @@ async fn delete_in_parts(
         deleted += response.deleted;
         first_revision = first_revision.min(revision_of(&response));
         let Some(next) = next else {
-            return Ok((DeleteRangeResponse { deleted, ..response }, first_revision));
+            return Ok(DeletedRange {
+                response: DeleteRangeResponse { deleted, ..response },
+                first_revision,
+            });
         };
         rest.key = next;
         if Instant::now() >= report_at {

@@ -66,7 +66,7 @@ struct ImportJson {
     revision: u64,
 }
 
-/// Runs the command.
+/// Imports a file or a running source, or discards an unfinished import.
 #[allow(clippy::disallowed_methods, reason = "opens no file of a member")]
 pub async fn run(context: &Context, args: ImportArgs) -> Result<(), CliError> {
     let mut target = ImportTarget::connect(context).await?;

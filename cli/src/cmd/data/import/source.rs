@@ -158,7 +158,8 @@ impl<'a> EtcdSource<'a> {
         while checked < last {
             let response = next(&mut responses).await?.filter(|response| !response.canceled);
             for event in response.ok_or_else(compacted)?.events {
-                let (is_delete, pair) = (event.r#type() == EventType::Delete, event.kv.unwrap_or_default());
+                let is_delete = event.r#type() == EventType::Delete;
+                let pair = event.kv.unwrap_or_default();
                 // etcd may omit the deletes of the compacted revision without an error.
                 if pair.mod_revision > checked + 1 {
                     return Err(compacted());
@@ -214,7 +215,8 @@ fn changed(change: &str) -> CliError {
 }
 
 fn read_error(error: ClientError) -> CliError {
-    let (mut exit, mut text) = (exit_of(&error), format!("cannot read the source: {error}"));
+    let mut exit = exit_of(&error);
+    let mut text = format!("cannot read the source: {error}");
     // Errors of TLS name the options of the target.
     if text.contains("--cacert") || text.contains("--cert") {
         text += "\nthe TLS options for the source are --source-cacert, --source-cert and --source-key";

@@ -108,7 +108,8 @@ impl<'a> ImportTarget<'a> {
                 return Err(refused(format!("cannot import the key {key:.200}: {problem}")));
             }
             let (count, bytes) = attached.entry(lease).or_default();
-            (*count, *bytes) = (*count + 1, *bytes + key.len() as u64);
+            *count += 1;
+            *bytes += key.len() as u64;
             if lease != 0 && exceeds_lease(*count, *bytes) {
                 return Err(refused(format!(
                     "cannot import the lease {lease:x}: too many keys, limit 1,000,000 keys or 128 MiB; \
@@ -121,8 +122,10 @@ impl<'a> ImportTarget<'a> {
 
     /// Begins the import of `snapshot`. The target then has no keys and leases, and rejects other clients.
     pub async fn begin(&mut self, snapshot: &EtcdSnapshot) -> Result<(), CliError> {
-        let (last, auth) = (&mut self.last_step, snapshot.auth.clone());
-        (last.key_count, last.lease_count) = (snapshot.key_count, snapshot.leases.len() as u64);
+        let last = &mut self.last_step;
+        let auth = snapshot.auth.clone();
+        last.key_count = snapshot.key_count;
+        last.lease_count = snapshot.leases.len() as u64;
         last.enable_auth = auth.enabled;
         last.users.extend(auth.users.into_iter().map(|user| ImportUser {
             password_hash: (!user.options.unwrap_or_default().no_password).then_some(user.password),
@@ -181,9 +184,11 @@ impl<'a> ImportTarget<'a> {
             .await?;
         let template = "import: {bar:30} {pos} of {len} keys, {elapsed}";
         let bar = progress_bar(self.context, template, self.last_step.key_count);
-        let (mut keys, mut lease_keys) = (bar.wrap_iter(keys).peekable(), HashMap::new());
+        let mut keys = bar.wrap_iter(keys).peekable();
+        let mut lease_keys = HashMap::new();
         let mut next_batch = || {
-            let (mut request, mut bytes) = (self.request(ImportStep::Copy), 0);
+            let mut request = self.request(ImportStep::Copy);
+            let mut bytes = 0;
             while let Some(pair) = keys.next_if(|pair| {
                 bytes += pair.as_ref().map_or(0, Message::encoded_len);
                 request.keys.is_empty() || bytes <= BATCH_BYTES_MAX && request.keys.len() < BATCH_ITEMS_MAX

@@ -17,14 +17,14 @@ pub fn pair_bytes(pair: &KeyValue) -> usize {
     pair.key.len() + pair.value.len()
 }
 
-/// Writes the first pairs in one transaction, and returns their number and the revision. Halves the
-/// transaction while it is too large or is refused, so that an [`is_key_error`] refers to the first pair.
-pub async fn write_first(client: &Client, mut pairs: &[KeyValue]) -> Result<(usize, i64), ClientError> {
+/// Writes the first pairs in one transaction, and returns their number. Halves the transaction while it is
+/// too large or is refused, so that an [`is_key_error`] refers to the first pair.
+pub async fn write_first(client: &Client, mut pairs: &[KeyValue]) -> Result<usize, ClientError> {
     loop {
         if pairs.len() == 1 || pairs.iter().map(pair_bytes).sum::<usize>() <= TXN_BYTES_MAX {
             match client.txn(puts(pairs)).await {
                 Err(error) if pairs.len() > 1 && is_key_error(&error) => {}
-                result => return Ok((pairs.len(), result?.header.unwrap_or_default().revision)),
+                result => return result.map(|_| pairs.len()),
             }
         }
         pairs = &pairs[..pairs.len() / 2];

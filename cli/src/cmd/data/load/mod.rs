@@ -142,7 +142,7 @@ impl Loader<'_> {
     async fn write_all(&self, mut rows: Rows) -> Result<(), CliError> {
         loop {
             let mut page = rows.next_page().await;
-            let Some(&(_, last_line)) = page.last() else {
+            let Some(last_line) = page.last().map(|row| row.line) else {
                 return rows.finish();
             };
             self.skip_ended_leases(&mut page).await.map_err(request_error)?;
@@ -155,7 +155,8 @@ impl Loader<'_> {
                 if !is_key_error(&error) {
                     return Err(request_error(error));
                 }
-                let (exit, text) = (exit_of(&error), format!("line {}: {error}", origin.last_line));
+                let exit = exit_of(&error);
+                let text = format!("line {}: {error}", origin.last_line);
                 return Err(CliError::Member { exit, text });
             }
             self.update(|counts| counts.complete_lines = last_line);
@@ -168,7 +169,7 @@ impl Loader<'_> {
             self.has_ended.borrow_mut().clear();
         }
         let is_new = |id: &i64| *id != 0 && !self.has_ended.borrow().contains_key(id);
-        let leases: HashSet<_> = page.iter().map(|(pair, _)| pair.lease).filter(is_new).collect();
+        let leases: HashSet<_> = page.iter().map(|row| row.pair.lease).filter(is_new).collect();
         let look_up = async |id| (id, self.client.lease_time_to_live(id, false).await);
         let mut lookups = stream::iter(leases)
             .map(look_up)
@@ -176,7 +177,7 @@ impl Loader<'_> {
         while let Some((id, lease)) = lookups.next().await {
             self.has_ended.borrow_mut().insert(id, lease?.ttl < 0);
         }
-        let skipped = page.extract_if(.., |(pair, _)| self.is_expired(pair)).count();
+        let skipped = page.extract_if(.., |row| self.is_expired(&row.pair)).count();
         self.update(|counts| counts.skipped += skipped as u64);
         Ok(())
     }
@@ -195,9 +196,7 @@ impl Loader<'_> {
             let live = pairs.iter().take_while(|pair| !self.is_expired(pair)).count();
             let result = match live {
                 0 => Ok(1),
-                _ => write_first(&self.client, &pairs[..live])
-                    .await
-                    .map(|(count, _)| count),
+                _ => write_first(&self.client, &pairs[..live]).await,
             };
             let count = match result {
                 Ok(count) => count,
@@ -231,7 +230,9 @@ impl Loader<'_> {
     fn update(&self, change: impl FnOnce(&mut Counts)) {
         let mut counts = self.counts.borrow_mut();
         change(&mut counts);
-        let (written, unknown, line) = (counts.written, counts.unknown, counts.complete_lines + 1);
+        let written = counts.written;
+        let unknown = counts.unknown;
+        let line = counts.complete_lines + 1;
         self.context.progress.set(format!(
             "the load is incomplete (rows written: {written}, skipped: {}, outcome unknown: {unknown}); to \
              continue, correct any error and repeat the command with --from-line {line}",
@@ -244,8 +245,9 @@ impl Loader<'_> {
 
 /// Returns the last pair of each key and its rows, in the order of their first lines.
 fn deduplicate(page: Vec<InputRow>) -> (Vec<KeyValue>, Vec<KeyRows>) {
-    let (mut positions, mut keys) = (HashMap::with_capacity(page.len()), Vec::new());
-    for (pair, line) in page {
+    let mut positions = HashMap::with_capacity(page.len());
+    let mut keys = Vec::new();
+    for InputRow { pair, line } in page {
         let position = *positions.entry(pair.key.clone()).or_insert(keys.len());
         if position == keys.len() {
             keys.push((KeyValue::default(), KeyRows::default()));

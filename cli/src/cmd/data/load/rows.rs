@@ -22,8 +22,13 @@ const PAGE_BYTES_MAX: usize = 4 << 20;
 /// JSON needs up to six bytes for each byte of a value.
 const LINE_BYTES_MAX: u64 = 6 * VALUE_BYTES_CEILING as u64 + (1 << 20);
 
-/// A key with its value and lease, and the number of its line.
-pub type InputRow = (KeyValue, u64);
+/// A parsed line of the input.
+pub struct InputRow {
+    /// The key with its value and lease. The other fields are 0.
+    pub pair: KeyValue,
+    /// Number of the line, counted from 1.
+    pub line: u64,
+}
 
 #[derive(Deserialize)]
 #[serde(expecting = "an object with a key and a value")]
@@ -48,7 +53,8 @@ impl Rows {
     pub fn spawn(input: impl Read + Send + 'static, from_line: u64) -> Rows {
         let (sender, queue) = mpsc::channel(PAGE_ROWS_MAX);
         let thread = std::thread::spawn(move || {
-            let (mut input, mut text) = (BufReader::with_capacity(64 << 10, input), Vec::new());
+            let mut input = BufReader::with_capacity(64 << 10, input);
+            let mut text = Vec::new();
             let memory = Arc::new(Semaphore::new(PAGE_BYTES_MAX));
             for line in 1.. {
                 text.clear();
@@ -64,7 +70,7 @@ impl Rows {
                 let pair = parsed.map_err(|cause| CliError::Usage(format!("line {line}: {cause}")))?;
                 let bytes = pair_bytes(&pair).min(PAGE_BYTES_MAX) as u32;
                 let permit = block_on(memory.clone().acquire_many_owned(bytes)).ok();
-                if sender.blocking_send(((pair, line), permit)).is_err() {
+                if sender.blocking_send((InputRow { pair, line }, permit)).is_err() {
                     break;
                 }
             }

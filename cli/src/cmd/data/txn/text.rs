@@ -47,7 +47,6 @@ fn target(name: &str) -> Option<CompareTarget> {
     }
 }
 
-/// Parses an operator.
 fn operator(text: &str) -> Result<CompareResult, &'static str> {
     match text {
         "=" => Ok(CompareResult::Equal),

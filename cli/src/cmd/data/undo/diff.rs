@@ -57,9 +57,10 @@ fn format_change(context: &Context, change: &KeyDiff, is_first: bool) -> String 
         _ => "modified",
     };
     let json = || {
-        let (key, encoding) = context.encoding.json(&change.key);
+        let key = context.encoding.json(&change.key);
         json!({
-            "change": kind, "key": key, "key_encoding": encoding, "old_mod_revision": old, "mod_revision": new
+            "change": kind, "key": key.text, "key_encoding": key.encoding,
+            "old_mod_revision": old, "mod_revision": new
         })
     };
     let key = context.encoding.encode(&change.key);

@@ -63,7 +63,8 @@ struct RevertOutcome {
 pub async fn run(context: &Context, args: RevertArgs) -> Result<(), CliError> {
     context.progress.set("nothing was changed");
     revert(context, args).await.map_err(|error| {
-        let (exit, progress) = (error.exit(), context.progress.text().unwrap_or_default());
+        let exit = error.exit();
+        let progress = context.progress.text().unwrap_or_default();
         let text = match error {
             // Omits the hint "nothing was changed", which refers only to the last request.
             CliError::Client(error) if exit != Exit::Denied => format!("{error}\n{progress}"),
@@ -79,8 +80,10 @@ pub async fn run(context: &Context, args: RevertArgs) -> Result<(), CliError> {
 async fn revert(context: &Context, args: RevertArgs) -> Result<(), CliError> {
     let changes = PrefixDiff::select(context, &args.changes).await?;
     let plan = Plan::build(context, &changes).await?;
-    let (old_revision, skipped) = (changes.old_revision, plan.skipped);
-    let (puts, deletes) = (plan.steps - plan.deletes, plan.deletes);
+    let old_revision = changes.old_revision;
+    let skipped = plan.skipped;
+    let puts = plan.steps - plan.deletes;
+    let deletes = plan.deletes;
     errln!("revert to revision {old_revision}: {puts} to restore, {deletes} to delete, {skipped} to skip");
     if plan.leased > 0 {
         errln!(
@@ -117,7 +120,8 @@ async fn revert(context: &Context, args: RevertArgs) -> Result<(), CliError> {
         }
         execute(context, plan, keys_max, bytes_max, &mut outcome).await?;
     }
-    let (reverted, conflicts) = (outcome.reverted, outcome.conflicts);
+    let reverted = outcome.reverted;
+    let conflicts = outcome.conflicts;
     context.progress.set(format!(
         "the revert has finished, and has written {reverted} keys"
     ));
@@ -159,7 +163,8 @@ async fn execute(
 ) -> Result<(), CliError> {
     let template = "revert: {bar:30} {pos} of {len} keys, {elapsed}";
     let bar = progress_bar(context, template, plan.steps as u64);
-    let (mut batch, mut bytes) = (Vec::new(), 0);
+    let mut batch = Vec::new();
+    let mut bytes = 0;
     for step in plan.into_steps() {
         let step = step?;
         if batch.len() == keys_max || bytes + step.txn_bytes() > bytes_max {

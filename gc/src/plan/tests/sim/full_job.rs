@@ -56,7 +56,8 @@ fn assert_no_stalls(sim: &mut Sim) {
 #[test]
 fn a_manual_run_copies_each_value_once() {
     for rounds in [0, 2] {
-        let (mut sim, mut stepwise) = (store(1, rounds), store(1, rounds));
+        let mut sim = store(1, rounds);
+        let mut stepwise = store(1, rounds);
         start(&mut sim);
         for sim in [&mut sim, &mut stepwise] {
             sim.limits = sim.limits.manual();

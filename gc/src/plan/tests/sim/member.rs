@@ -7,7 +7,7 @@ use super::{SEGMENT_BYTES, Sim};
 use crate::plan::GcJob;
 use crate::policy::{
     ClusterDisks, Decisions, HISTORY_BYTES_MIN, HistoryLimit, HistoryUsage, JobReport, JobRequest, LocalDisk,
-    LogHolder, LogPin, LogUsage, ManualRun, MemberDisk, Reader, Settings, State, Worker, decide,
+    LogHolder, LogPin, LogUsage, ManualRun, MemberDisk, Reader, SegmentEnd, Settings, State, Worker, decide,
 };
 
 /// Bytes per second that clients write unless they are delayed.
@@ -230,7 +230,10 @@ impl Sim {
                 segment_ends: self
                     .segments
                     .range(..self.active)
-                    .map(|(id, _)| (*id, id.get()))
+                    .map(|(id, _)| SegmentEnd {
+                        segment: *id,
+                        last_index: id.get(),
+                    })
                     .collect(),
                 pins: Vec::from_iter(follower),
                 needed_members: Vec::new(),

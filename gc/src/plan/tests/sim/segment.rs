@@ -29,7 +29,6 @@ pub(super) struct Segment {
     pub(super) obsolete_after: Option<u64>,
 }
 
-/// A running job.
 pub(super) struct RunningJob {
     pub(super) job: GcJob,
     /// Records that are not copied yet, in descending key order.

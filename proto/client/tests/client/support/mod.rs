@@ -191,7 +191,8 @@ impl PipelineService for Pipelines {
         request: Request<Streaming<PipelineRequest>>,
     ) -> Result<Response<Self::PipelineStream>, Status> {
         self.counts.pipelines.fetch_add(1, Ordering::SeqCst);
-        let (piper, counts) = (self.piper.clone(), self.counts.clone());
+        let piper = self.piper.clone();
+        let counts = self.counts.clone();
         let mut requests = request.into_inner();
         let (send, responses) = mpsc::channel(64);
         tokio::spawn(async move {
@@ -326,7 +327,8 @@ impl Drop for Server {
 /// Waits for `condition` in real time. A paused clock of tokio stands still until then, because it does not
 /// advance during a blocking task.
 pub async fn wait_for(server: &Server, condition: fn(&Counts) -> bool) {
-    let (counts, start) = (server.counts.clone(), std::time::Instant::now());
+    let counts = server.counts.clone();
+    let start = std::time::Instant::now();
     let waiting = tokio::task::spawn_blocking(move || {
         while !condition(&counts) {
             assert!(start.elapsed() < Duration::from_secs(60), "no request arrived");

@@ -10,7 +10,8 @@ use super::RunningScan;
 impl RunningScan {
     /// Reads the rest of the range from the current state, but keeps the revision of the header.
     pub(super) fn continue_in_newest_state(&mut self) {
-        let (plan, view) = (&mut self.plan, PinnedView::of(self.kv.store.super_version()));
+        let plan = &mut self.plan;
+        let view = PinnedView::of(self.kv.store.super_version());
         let (Ok(view), rows @ 1..) = (view, std::mem::take(&mut self.rows)) else {
             return;
         };

@@ -59,7 +59,7 @@ fn preconditions_that_mean_nothing_are_rejected_by_field() {
 }
 
 #[test]
-fn unknown_read_levels_are_rejected() {
+fn unknown_consistency_levels_are_rejected() {
     assert!(!is_stale(0).unwrap() && !is_stale(1).unwrap() && is_stale(2).unwrap());
     assert_eq!(is_stale(9).unwrap_err().reason, Some(Reason::InvalidRequest));
 }

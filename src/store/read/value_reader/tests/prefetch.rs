@@ -98,7 +98,9 @@ fn scattered_values_are_prefetched() {
 fn long_cold_scan_prefetches_with_bounded_memory() {
     let Setup { counts, node, .. } = scattered(3000, 3000);
     counts.reset(true);
-    let (mut pushed, mut popped, mut most) = (0, 0, 0);
+    let mut pushed = 0;
+    let mut popped = 0;
+    let mut most = 0;
     let mut ahead = u64::MAX;
     let mut reader = push_first(&node, 3000, |reader| {
         pushed += 1;

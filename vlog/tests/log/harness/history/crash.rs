@@ -6,7 +6,7 @@ use nezha_vlog::fs::{FsOperation, InjectedError};
 use nezha_vlog::{Error, Log, RecoveryReport, Writer, inspect};
 use rand::RngExt;
 
-use super::super::check::{check_meta, read_all, read_metas, truncates};
+use super::super::check::{check_meta, read_all, read_without_values, truncates};
 use super::super::model::Model;
 use super::History;
 
@@ -177,7 +177,8 @@ impl History {
         self.submitted = self.acked.clone();
         let durable = self.log().durable_log_id();
         assert_eq!(durable, self.acked.last, "the recovered log is durable");
-        for (meta, entry) in read_metas(self.log()).iter().zip(self.acked.entries.values()) {
+        let without_values = read_without_values(self.log());
+        for (meta, entry) in without_values.iter().zip(self.acked.entries.values()) {
             check_meta(self.log(), meta, entry);
         }
         let report = inspect::walk(&self.fs, &self.dir, &mut |_| ()).expect("readable");
