@@ -225,7 +225,7 @@ def parse():
     add("--seconds", type=float, default=10, help="duration of each measurement in the parts idle and streams (%(default)s)")
     add("--replicas", type=int, default=200, help="pods in the part replicas (%(default)s)")
     add("--objects", type=int, help="ConfigMaps in the parts start, list and memory (50000), and capacity (100000)")
-    add("--kvd", default=str(ROOT / "target/dist/kvd"), help="kvd binary (%(default)s)")
+    add("--kvd", default=str(ROOT / "target/release/kvd"), help="kvd binary (%(default)s)")
     add("--etcd", help="etcd binary (default: from Debian 13, unpacked in --work-dir)")
     add("--work-dir", default=str(ROOT / "target/bench"), help="directory on the measured disk (%(default)s)")
     add("--json", metavar="FILE", help="also write the figures of each turn to this file")

@@ -34,8 +34,8 @@ except for a larger space quota. Both stores keep only 30 s of revisions during 
 settings `paper` are RocksDB's defaults without block cache and filters, as in the paper's prototype. The
 settings `tuned` suit production.
 
-After the load, the script waits until flushes, compactions and automatic gc have finished. Nezha then runs a
-manual gc, except in the table for etcd's client. Clients are closed loops, so that latencies are those under
+After the load, the script waits until flushes, compactions and automatic gc have finished. It requests no
+gc and no compaction. Clients are closed loops, so that latencies are those under
 full load. Short scans return 100 rows, and use fewer clients if more than 128 MiB of rows would be in flight.
 The load generator verifies every value that it reads. The paper's scan uses one node, and its client h2load
 only counts bytes.
@@ -70,8 +70,10 @@ PAPER = {
     "history": "off",
     "puts": "load",
     "systems": "nezha,original:paper,original:tuned",
-    "ycsb_systems": "nezha,nezha:paper,nezha-nogc:paper,original:paper,original:tuned,pasv:paper,dwisckey:paper",
-    "scan_systems": "nezha,original:paper,original:tuned,dwisckey:paper",
+    "ycsb_systems": "nezha,original:paper,original:tuned",
+    "scan_systems": "nezha,original:paper,original:tuned",
+    # With the settings of Nezha, `nezha-nogc` differs from it only in gc.
+    "further_systems": "nezha-nogc:tuned,pasv:paper,dwisckey:paper",
     "etcd_sizes": "none",
     "time_systems": "nezha,original:tuned",
     "failover_systems": "nezha",
@@ -89,6 +91,7 @@ BENCH = {
     "systems": "nezha,etcd",
     "ycsb_systems": "none",
     "scan_systems": "none",
+    "further_systems": "none",
     "etcd_sizes": "256,4KiB,64KiB",
     "time_systems": "nezha-etcd,etcd",
     "failover_systems": "nezha,etcd",
@@ -99,15 +102,13 @@ BENCH = {
     "ycsb_volume": "400MiB",
     "repetitions": 3,
 }
-SHORT = dict.fromkeys(("ycsb_systems", "scan_systems", "time_systems", "failover_systems"), "none")
+SHORT = dict.fromkeys(("ycsb_systems", "scan_systems", "further_systems", "time_systems", "failover_systems"), "none")
 PAPER_SHORT = {
     "help": "YCSB Load and A-F with 1 GB, on Nezha and on the paper's baseline; under ten minutes",
     "sizes": "none",
     "ycsb_systems": "nezha,original:paper",
     "ycsb_volume": "1GB",
     "repetitions": 1,
-    # The programs of `make run`.
-    "bin_dir": "target/release",
 }
 MODES = {
     "paper": PAPER,
@@ -150,7 +151,7 @@ class Suite(Stage):
     def reads_and_puts(self, cluster, turn, seconds):
         """Loads the same keys into every system, and measures reads. The puts are the load, or a last phase."""
         keys = plan.keys_of(self.options, turn)
-        measured = self.loaded(cluster, turn.size, keys, manual_gc=True)
+        measured = self.loaded(cluster, turn.size, keys)
         known = {"keys": keys, "table": READ_KEYS}
         length = min(self.options.scan_length, keys)
         scans = known | {"minscanlength": length, "maxscanlength": length}
@@ -188,52 +189,65 @@ class Suite(Stage):
         return measured
 
     def full_scans(self, limit, cluster, turn, seconds):
-        """Measures the paper's scan: first from the page cache, then from the disk with a memory limit."""
+        """Measures the paper's scan: from the disk with a memory limit, and then from the page cache.
+
+        A scan can make Nezha's gc sort the values, so the first one has a figure of its own.
+        """
         keys = plan.keys_of(self.options, turn)
-        measured = self.loaded(cluster, turn.size, keys, manual_gc=True)
+        measured = self.loaded(cluster, turn.size, keys)
+        ops = measured["ops"]
 
-        def median_scan(cold):
+        def restart(join):
+            cluster.signal(0, signal.SIGTERM)
+            cluster.join = join
+            cluster.execute(0)
+            cluster.wait_ready()
+            return self.wait_for_background(cluster)
+
+        def scan(is_cold):
+            if is_cold:
+                drop_page_cache(cluster.directory)
+            return self.scan_all(cluster, keys * turn.size)
+
+        def median_scan(is_cold):
             scans = []
-            while sum(1 / scan["rate"] for scan in scans) < seconds:
-                if cold:
-                    drop_page_cache(cluster.directory)
-                scans.append(self.scan_all(cluster, keys * turn.size))
-            return sorted(scans, key=lambda scan: scan["rate"])[len(scans) // 2]
+            while sum(1 / each["rate"] for each in scans) < seconds:
+                scans.append(scan(is_cold))
+            return sorted(scans, key=lambda each: each["rate"])[len(scans) // 2]
 
-        measured["ops"]["scan-cached"] = median_scan(cold=False)
         # The limit starts only now, because the memtables of the tuned baselines exceed it during a load.
-        cluster.signal(0, signal.SIGTERM)
-        cluster.join = limit.join
-        cluster.execute(0)
-        cluster.wait_ready()
+        without_limit = cluster.join
+        measured["background"]["restart"] = restart(limit.join)
+        ops["scan-first"] = scan(is_cold=True)
+        measured["background"]["scan"] = self.wait_for_background(cluster)
+        ops["scan"] = median_scan(is_cold=True)
+        restart(without_limit)
+        # This scan fills the page cache, with pages that do not count for the limit.
+        scan(is_cold=True)
         self.wait_for_background(cluster)
-        measured["ops"]["scan"] = median_scan(cold=True)
+        ops["scan-cached"] = median_scan(is_cold=False)
         return measured
 
-    def loaded(self, cluster, size, keys, manual_gc=False):
+    def loaded(self, cluster, size, keys):
         """Writes the keys for the reads, and measures the bytes that each node writes to disk."""
         self.check_disk(SPACE_FACTOR * len(cluster.nodes) * keys * size)
         before = cluster.written()
         result = self.fill(cluster, size, 0, keys, table=READ_KEYS)
-        rest = self.wait_for_background(cluster)
+        background = self.wait_for_background(cluster)
         logical = result["bytes_put"]
-        measured = {
+        return {
             "keys": keys,
             "progress": progress_of(result["series"]),
-            "rest": rest,
+            "background": {"load": background},
             "written": written_since(cluster, before, logical),
             "stored": [held / logical for held in cluster.stored()],
             "ops": {"load": figures_of(result)},
         }
-        if manual_gc and has_gc(cluster):
-            self.run("kvctl", ["gc", "run", "--wait"], cluster, timeout=BACKGROUND_LIMIT)
-            self.wait_for_background(cluster)
-            measured["written_with_manual_gc"] = written_since(cluster, before, logical)
-        return measured
 
     def wait_for_background(self, cluster):
-        """Waits until flushes, compactions and gc have finished. Returns the seconds.
+        """Waits until flushes, compactions and gc have finished.
 
+        Returns the seconds, and the bytes that each node has written in this time.
         Low CPU use is not enough: gc limits its rate, and a compaction may wait for the disk.
         """
 
@@ -245,8 +259,9 @@ class Suite(Stage):
             return not (has_gc(cluster) and any(node.get("job") for node in self.gc_status(cluster)))
 
         began = time.monotonic()
+        written_before = cluster.written()
         wait_for("the end of compactions and gc", finished, BACKGROUND_LIMIT, interval=0)
-        return round(time.monotonic() - began, 1)
+        return {"seconds": round(time.monotonic() - began, 1), "bytes": written_since(cluster, written_before)}
 
     def gc_status(self, cluster):
         return self.json("kvctl", ["gc", "status", "-w", "json"], cluster)
@@ -254,7 +269,7 @@ class Suite(Stage):
     def workloads(self, cluster, turn, seconds):
         """Runs the load, and then the workloads in the order that YCSB recommends."""
         records = plan.keys_of(self.options, turn)
-        measured = self.loaded(cluster, turn.size, records, manual_gc=True)
+        measured = self.loaded(cluster, turn.size, records)
         properties = {"recordcount": records, "fieldcount": 1, "fieldlength": turn.size, "table": READ_KEYS}
         properties |= {"writeallfields": "true", "operationcount": 0, "maxexecutiontime": seconds}
         for name in PHASES["ycsb"]:
@@ -317,8 +332,8 @@ def has_gc(cluster):
     return isinstance(cluster, Nezha) and cluster.store.partition(":")[0] not in ENGINES
 
 
-def written_since(cluster, before, logical):
-    """Returns the bytes that each node has written since `before`, per logical byte."""
+def written_since(cluster, before, logical=1):
+    """Returns the bytes that each node has written since `before`, divided by `logical`."""
     return [(b - a) / logical for a, b in zip(before, cluster.written())]
 
 
@@ -438,6 +453,7 @@ def add_options(add, mode):
     add("--scan-volume", "960MiB", "bytes of values in the paper's scan", type=parse_size)
     add("--scan-memory-limit", "512MiB", "memory of its node, with the page cache", type=parse_size)
     add("--ycsb-systems", default["ycsb_systems"], "systems for YCSB Load and A-F, or none", type=words)
+    add("--further-systems", default["further_systems"], "systems with one turn of puts, gets, scans and YCSB at --ycsb-size, or none", type=words)
     add("--ycsb-size", default["ycsb_size"], "value size for YCSB and for overwrites", type=parse_size)
     add("--ycsb-volume", default["ycsb_volume"], "bytes to load before YCSB and overwrites", type=parse_size)
     add("--memory-systems", "none", "systems for the memory limit, or none", type=words)

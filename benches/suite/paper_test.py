@@ -58,6 +58,12 @@ class Turns(unittest.TestCase):
         self.assertEqual(len(turns), len(set(turns)))
         self.assertEqual({turn.repetition for turn in turns if turn.part == "failover"}, {0})
 
+    def test_further_systems_have_one_turn_of_each_comparison_at_one_size(self):
+        turns = plan.turns_of(options("paper"))
+        for system in ("nezha-nogc:tuned", "pasv:paper", "dwisckey:paper"):
+            own = {(turn.part, turn.size, turn.repetition) for turn in turns if turn.system == system}
+            self.assertEqual(own, {(part, 16384, 0) for part in ("sizes", "scan", "ycsb")})
+
     def test_the_paper_loads_enough_for_compactions_to_show(self):
         chosen = options("paper")
         volumes = [size * plan.keys_of(chosen, Turn("sizes", "nezha", size, 0)) for size in chosen.sizes]
@@ -282,6 +288,7 @@ class Parts(unittest.TestCase):
         self.cluster.directory = pathlib.Path(self.folder)
         self.cluster.pids.return_value = ["self"]
         self.cluster.written.return_value = [0]
+        self.cluster.stored.return_value = [100]
         self.cluster.cpu_seconds.return_value = self.cluster.read.return_value = 0
         self.cluster.nodes = range(3)
         self.limit = self.enterContext(mock.patch.object(paper, "MemoryLimit"))().__enter__()
@@ -292,8 +299,7 @@ class Parts(unittest.TestCase):
             self.limited.append(self.cluster.join is self.limit.join)
             return f"traffic: 2GB ({2 << 30}) total, 9B (9) headers, 1GB ({self.scanned}) data"
         if arguments[0] == "gc":
-            if "run" in arguments:
-                self.cluster.written.return_value = [200]
+            self.assertEqual(arguments[1], "status", "no benchmark may request a gc")
             return json.dumps([{"job": self.jobs and self.jobs.pop()}])
         values = dict(itertools.pairwise(arguments))
         self.loads.append((values["--threads"], values.get("--members")))
@@ -321,19 +327,18 @@ class Parts(unittest.TestCase):
         self.cluster.driver = "etcd"
         ours, theirs = (self.turn("bench", "etcd", system) for system in plan.ETCD_SYSTEMS)
         self.assertEqual(self.loads[1:5], [(128, "all"), (1, "leader"), (1, "leader"), (128, "all")])
-        self.assertNotIn("written_with_manual_gc", ours)
         theirs["ops"]["put-one"] |= {"rate": 50, "cpu_us": 9}
         rows = tables.tables(figures.Figures([ours, theirs]))[0].rows
         self.assertEqual(rows[3], ["Puts", "etcd-client, one client at the leader", "2.00 (7 / 9 us)"])
 
     def test_the_claim_for_scans_uses_the_full_scan_with_the_memory_limit(self):
         ours, theirs = (self.turn("paper", "scan", system) for system in ("nezha", "original:paper"))
-        self.assertEqual(self.limited[:2], [False, True])
+        self.assertEqual(self.limited[:4], [True, True, False, False])
         ours["ops"]["scan"]["rate"] = 3 * theirs["ops"]["scan"]["rate"]
         found = figures.Figures([ours, theirs])
         self.assertAlmostEqual(claims.mean_ratios(found, "scan")[1].middle, 3)
         written = tables.tables(found)[-1]
-        self.assertEqual(written.rows, [["nezha", "1.00 (2.00)"], ["original:paper", "1.00"]])
+        self.assertEqual(written.rows, [["nezha", "1.00"], ["original:paper", "1.00"]])
 
     def test_the_puts_of_the_paper_are_the_load(self):
         self.turn("paper", "sizes")
@@ -349,11 +354,23 @@ class Parts(unittest.TestCase):
             self.turn("paper", "scan")
 
     def test_writes_syncs_and_gc_jobs_each_extend_the_wait(self):
-        self.cluster.written.side_effect = [[0]] + [[1 << 30]] * 7
+        self.cluster.written.side_effect = [[0]] * 2 + [[1 << 30]] * 8
         self.jobs = [{"reason": "sort"}]
         with mock.patch.object(paper, "waits_for_disk", side_effect=[True, False, False]):
-            self.suite("paper").wait_for_background(self.cluster)
+            background = self.suite("paper").wait_for_background(self.cluster)
         self.assertEqual(self.cluster.wait_idle.call_count, 4)
+        self.assertEqual(background["bytes"], [1 << 30])
+
+    def test_the_report_has_the_background_work_before_the_reads(self):
+        turn = self.turn("paper", "sizes")
+        turn["background"]["load"] |= {"seconds": 12, "bytes": [1e6, 3e9]}
+        made = {table.title: table.rows for table in tables.tables(figures.Figures([turn]))}
+        self.assertEqual(made["Background work after the load"], [["nezha", "12.0 s, 3,000 MB"]])
+
+    def test_a_claim_names_only_the_sizes_of_its_systems(self):
+        cells = [("original:paper", 1024), ("original:paper", 16384), ("pasv:paper", 16384)]
+        found = figures.Figures([put(Turn("sizes", system, size, 0), 1) for system, size in cells])
+        self.assertEqual([row[-1] for row in claims.of_the_paper(found).rows], ["16 KiB"])
 
 
 class Tables(unittest.TestCase):

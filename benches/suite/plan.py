@@ -66,7 +66,12 @@ def cells_of(options, repetition):
     if repetition == 0:
         # One turn for each system, because it contains repetitions.
         cells.append(("failover", 0, options.failover_systems))
-    return [(part, size, list(systems)) for part, size, systems in cells if systems]
+
+    def further_systems(part, size):
+        is_compared = repetition == 0 and size == options.ycsb_size and part in ("sizes", "scan", "ycsb")
+        return options.further_systems if is_compared else []
+
+    return [(part, size, [*systems, *further_systems(part, size)]) for part, size, systems in cells if systems]
 
 
 def keys_of(options, turn):

@@ -64,7 +64,7 @@ def parse(arguments):
         sub.set_defaults(main=measure)
         add = functools.partial(add_option, sub)
         benchmark.add_options(add, mode)
-        add("--bin-dir", ROOT / benchmark.MODES[mode].get("bin_dir", "target/dist"), "directory of kvd, kvctl, ycsb and baseline")
+        add("--bin-dir", ROOT / "target/release", "directory of kvd, kvctl, ycsb and baseline")
         add("--kvd", None, "another build of kvd", type=str)
         add("--kvd-options", "", "more options of kvd and of the baselines")
         add("--etcd", None, "etcd binary (default: from Debian 13, unpacked in --work-dir)", type=str)

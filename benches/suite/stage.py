@@ -58,7 +58,7 @@ class Stage:
             raise Failed("h2load not found; install it with: deploy/setup/deps.sh h2load")
         path = self.options.kvd if name == "kvd" and self.options.kvd else self.options.bin_dir / name
         if not os.path.exists(path):
-            raise Failed(f"{path} not found; build it with: NEZHA_PROFILE=dist deploy/setup/build.sh dist kvd kvctl ycsb baseline")
+            raise Failed(f"{path} not found; build it with: make build-bench")
         return path
 
     def cluster(self, system, node_count=NODES):

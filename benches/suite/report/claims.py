@@ -42,6 +42,15 @@ def sizes_of(figures, part):
     return [size for size in figures.sizes(part) if KIB <= size <= 256 * KIB]
 
 
+def sizes_with_both(figures, part, above, below):
+    """Returns the sizes at which both systems have results, with any settings."""
+
+    def systems_at(size):
+        return {system.partition(":")[0] for system in figures.systems(part) if figures.turns(part, system, size)}
+
+    return [size for size in sizes_of(figures, part) if {above, below} <= systems_at(size)]
+
+
 def mean_ratios(figures, op, above="nezha", below="original"):
     """Returns the mean ratio, or None, for each combination in SETTINGS."""
     part, _ = source_of(figures, op, above)
@@ -62,7 +71,7 @@ def of_the_paper(figures):
         ours = mean_ratios(figures, op, above, below)
         if any(ours):
             part, name = source_of(figures, op, above)
-            sizes = ", ".join(map(size_name, sizes_of(figures, part)))
+            sizes = ", ".join(map(size_name, sizes_with_both(figures, part, above, below)))
             rows.append([f"{name}: {above} over {below}", f"{claim:.3f}", *map(text_of, ours), sizes])
     note = (
         "Geometric means over the value sizes, with the extremes of single repetitions "

@@ -1,5 +1,7 @@
 """Creates the tables of the results of paper.py, for the terminal and for the report."""
 
+import functools
+
 from plan import ETCD_SYSTEMS, RAW
 from report import claims
 from report.figures import Spread, Table, by_system, highest, latency, of, text_of
@@ -24,7 +26,11 @@ WORKLOADS = {
     "e": "E: short scans",
     "f": "F: read-modify-write",
 }
-FULL_SCANS = {"scan": "Full scan from the disk", "scan-cached": "Full scan from the page cache"}
+FULL_SCANS = {
+    "scan-first": "First full scan from the disk",
+    "scan": "Later full scans from the disk",
+    "scan-cached": "Full scans from the page cache",
+}
 
 
 def tables(figures):
@@ -35,6 +41,10 @@ def tables(figures):
     for op in TITLES:
         found += [rates(figures, op), ratio_table(figures, op)]
     found += [
+        background(figures, "sizes", "load", "Background work after the load"),
+        background(figures, "scan", "load", "Background work after the load for the full scan"),
+        background(figures, "scan", "restart", "Background work after the restart with the memory limit"),
+        background(figures, "scan", "scan", "Background work after the first full scan"),
         written(figures, "sizes", "Bytes written per logical byte"),
         written(figures, "scan", "Bytes written per logical byte, load for the full scan"),
         by_system(
@@ -99,22 +109,35 @@ def full_scans(figures, op):
         return "-" if mb is None else f"{number(mb)} ({number(seconds)} s, {number(read)})"
 
     note = (
-        "The paper's scan: one client (h2load) reads all keys of one node after gc. Medians. In brackets: "
+        "The paper's scan: one client (h2load) reads all keys of one node. Medians. In brackets: "
         "server CPU time per GB, and bytes read from the disk per byte of values."
     )
     return by_system(figures, f"{FULL_SCANS[op]}, MB/s", note, cell, "scan")
 
 
+def background_cell(figures, part, after, system, size):
+    seconds = figures.middle(part, system, size, lambda turn: turn["background"][after]["seconds"])
+    written_bytes = figures.middle(part, system, size, lambda turn: max(turn["background"][after]["bytes"]))
+    return "-" if seconds is None else f"{seconds:.1f} s, {written_bytes / 1e6:,.0f} MB"
+
+
+def background(figures, part, after, title):
+    """Returns a table of the flushes, compactions and gc that follow the step `after`."""
+    cell = functools.partial(background_cell, figures, part, after)
+    note = (
+        "The time until flushes, compactions and gc have finished, and the bytes that the busiest node writes "
+        "in this time. The reads start afterwards. The script needs about 1.5 s to find that the nodes are idle."
+    )
+    return by_system(figures, title, note, cell, part)
+
+
 def written(figures, part, title):
     def cell(system, size):
-        idle = figures.middle(part, system, size, highest("written"))
-        manual = figures.middle(part, system, size, highest("written_with_manual_gc"))
-        return number(idle) + (f" ({number(manual)})" if manual else "")
+        return number(figures.middle(part, system, size, highest("written")))
 
     note = (
-        "For the node that wrote most, from the start of the load until the nodes are idle. A figure in "
-        "brackets also includes the manual gc before the reads. The load writes each key once, and the "
-        "kernel counts whole pages."
+        "For the node that wrote most, from the start of the load until the nodes are idle. "
+        "The load writes each key once, and the kernel counts whole pages."
     )
     return by_system(figures, title, note, cell, part)
 
@@ -143,7 +166,7 @@ def ratio_table(figures, op, part="sizes", title=None):
     table = by_system(
         figures,
         f"{title or TITLES[op]}: {first} over each system",
-        "Median (extremes) of the ratios of single repetitions. The mean is geometric, over all sizes.",
+        "Median (extremes) of the ratios of single repetitions. The mean is geometric, over the sizes of its row.",
         lambda system, size: text_of(figures.ratio(part, first, system, size, of(op, "rate"))),
         part,
         systems=others,
@@ -213,9 +236,10 @@ def ycsb(figures):
     rows = [[title, *(cell(system, phase) for system in systems)] for phase, title in WORKLOADS.items()]
     amplification = [number(figures.middle("ycsb", system, size, highest("written"))) for system in systems]
     rows.append(["Bytes written per byte loaded", *amplification])
+    rows.append(["Background work after the load", *(background_cell(figures, "ycsb", "load", system, size) for system in systems)])
     note = (
         f"{ycsb_conditions(figures)}. In brackets: nezha divided by the system. "
-        f"Turns per system: {len(figures.turns('ycsb', systems[0], size))}."
+        f"Turns, by column: {', '.join(str(len(figures.turns('ycsb', system, size))) for system in systems)}."
     )
     return Table("YCSB, operations per second", note, ["workload", *systems], rows)
 
