@@ -14,7 +14,8 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 
 CARGO_SELECT := --workspace --locked
-BUILD_DIST := NEZHA_PROFILE=dist deploy/setup/build.sh dist
+# Profile of the programs for tests, benchmarks and images: release, or dist for the programs as they ship.
+PROFILE = $(or $(NEZHA_PROFILE),release)
 DATA_DIR ?= $(CURDIR)/target/local-cluster
 CLIENT_PORT ?= 7379
 PEER_PORT ?= 7479
@@ -65,9 +66,9 @@ help:
 	@echo "make fuzz         fuzz each parser of untrusted bytes for MINUTES=n (10); TARGET=log selects one"
 	@echo "make bench        compare with etcd through etcd's client and through Nezha's, and create reports (55 minutes, resumable)"
 	@echo "make bench-cloud  the part of make bench with the emulated disks and links of a cloud (needs root, ten minutes)"
-	@echo "make paper-short  run YCSB on Nezha and on the paper's baseline, with the build of make run (under ten minutes)"
+	@echo "make paper-short  run YCSB on Nezha and on the paper's baseline (under ten minutes)"
 	@echo "make paper        run the paper's comparison with its baselines, and create a report (four hours, resumable)"
-	@echo "make bench-short  a part of make bench that shows the effect of a change in ten minutes, plus the build"
+	@echo "make bench-short  a part of make bench that shows the effect of a change in ten minutes"
 	@echo "make scale        measure one and three members with much more data than memory, and create a report (needs root, resumable)"
 	@echo "make report       create the reports again from the existing results of the benchmarks"
 
@@ -93,8 +94,9 @@ test: deps-test
 test-systems: deps-test
 	$(TEST) --systems
 
+test-all: export NEZHA_PROFILE ?= dist
 test-all: deps-test
-	NEZHA_PROFILE=dist deploy/setup/build.sh
+	deploy/setup/build.sh $(PROFILE)
 	$(TEST) --all
 
 COVERED := unit,process,simulation,replay,faults,etcd,migration
@@ -108,8 +110,8 @@ verify: deps-lint
 
 fix: deps-lint
 	cargo fmt --all
-	cargo clippy $(CARGO_SELECT) --profile test --all-targets --fix --allow-dirty --allow-staged
-	cargo build $(CARGO_SELECT) --profile test --features nezha/testing --bin kvd --bin kvctl
+	cargo clippy $(CARGO_SELECT) --all-targets --fix --allow-dirty --allow-staged
+	cargo build $(CARGO_SELECT) --features nezha/testing --bin kvd --bin kvctl
 	deploy/package/options.sh write target/debug
 	deploy/setup/deps.sh grpc_python
 	target/grpc-python/bin/python proto/reference.py >docs/using/grpc-reference.md
@@ -120,7 +122,7 @@ build: deps-build
 	deploy/setup/build.sh release kvd kvctl
 
 package: deps-package
-	export NEZHA_VERSION=$$(deploy/package/version.sh); $(BUILD_DIST) kvctl; deploy/package/optimize.py
+	export NEZHA_VERSION=$$(deploy/package/version.sh); deploy/setup/build.sh dist kvctl; deploy/package/optimize.py
 	ln -f target/dist/kvctl target/pgo/
 	deploy/package/build.sh target/pgo target/package
 
@@ -131,7 +133,7 @@ package-test: package
 
 # The fault harness, kvctl, and a kvd with planted bugs, in target/debug.
 tools: deps-lint
-	cargo build $(CARGO_SELECT) --profile test --features nezha/testing --bin kvd --bin kvctl --bin nezha-jepsen
+	cargo build $(CARGO_SELECT) --features nezha/testing --bin kvd --bin kvctl --bin nezha-jepsen
 
 # Repeats runs of five minutes until HOURS have passed or a run fails. Each run has a folder with a report in
 # target/jepsen.
@@ -159,12 +161,12 @@ fuzz: deps-build
 
 # Continues an interrupted run. To start again, remove BENCH_OUTPUT, and for `make bench` also CLOUD_OUTPUT.
 bench bench-short paper paper-short scale:
-	benches/suite/run.py $@ --output "$(BENCH_OUTPUT)" $(BENCH_OPTIONS)
+	benches/suite/run.py $@ --bin-dir target/$(PROFILE) --output "$(BENCH_OUTPUT)" $(BENCH_OPTIONS)
 	deploy/setup/python.sh benches/suite/run.py report "$(BENCH_OUTPUT)"
 
 # Without root, its table states that it was left out.
 bench-cloud:
-	benches/suite/run.py cloud --output "$(CLOUD_OUTPUT)" $(CLOUD_OPTIONS)
+	benches/suite/run.py cloud --bin-dir target/$(PROFILE) --output "$(CLOUD_OUTPUT)" $(CLOUD_OPTIONS)
 	deploy/setup/python.sh benches/suite/run.py report "$(CLOUD_OUTPUT)"
 
 bench: bench-cloud
@@ -173,11 +175,11 @@ bench bench-cloud bench-short paper scale: build-bench
 paper-short: build-baseline
 
 build-bench: deps-bench
-	$(BUILD_DIST) kvd kvctl ycsb baseline
+	deploy/setup/build.sh $(PROFILE) kvd kvctl ycsb baseline
 
 # After `make run`, this compiles only the baselines.
 build-baseline: deps-baseline
-	deploy/setup/build.sh release kvd kvctl baseline
+	deploy/setup/build.sh $(PROFILE) kvd kvctl baseline
 
 report: deps-bench
 	for results in "$(BENCH_DIR)"/{bench,cloud,bench-short,paper,paper-short,scale,keys,watch}.jsonl; do \
@@ -190,7 +192,7 @@ deps-test: DEPS := protoc python test
 deps-baseline: DEPS := bench
 deps-build deps-lint deps-test deps-baseline:
 	deploy/setup/deps.sh build $(DEPS)
-	deploy/setup/build.sh
+	deploy/setup/build.sh release
 
 deps-package:
 	deploy/setup/deps.sh build package h2load

@@ -18,8 +18,8 @@ COPY . .
 RUN deploy/sources.py /inputs
 
 FROM tools AS build
-# A profile of Cargo.toml: `dev` is optimized as for `make run`, and `dist` adds link-time optimization.
-ARG PROFILE=dev
+# A profile of Cargo.toml: `release` is that of `make run`, and `dist` adds link-time optimization.
+ARG PROFILE=release
 ENV CXX=/usr/local/bin/cxx.sh BUILD="cargo build --workspace --locked --profile $PROFILE --bin kvd --bin kvctl"
 COPY deploy/setup/cxx.sh /usr/local/bin/
 

@@ -6,13 +6,14 @@
 #                were built on this machine into an image of the same Debian release. Default: the one in
 #                Dockerfile if it exists locally or in a reachable registry, else debian.
 # BINARIES       With `debian`: the directory of kvd and kvctl. Default: the script builds them.
-# NEZHA_PROFILE  dev (default): optimized as for `make run`. dist: with link-time optimization.
+# NEZHA_PROFILE  release (default): optimized as for `make run`. dist: with link-time optimization.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
 # Fails with the message of Docker if its engine does not run.
 docker version >/dev/null
 tag=${1:-nezha:dev}
+profile=${NEZHA_PROFILE:-release}
 rust=$(sed -n 's/^ARG BASE=//p' deploy/Dockerfile)
 base=${BASE:-}
 if [ -z "$base" ]; then
@@ -29,11 +30,11 @@ fi
 
 # Fills a folder with local binaries, and with a Dockerfile whose build stage only copies them.
 create_context() { # folder
-    local binaries=${BINARIES:-target/image}
+    local binaries=${BINARIES:-target/$profile}
     base=$(deploy/base.sh)
     if [ -z "${BINARIES:-}" ]; then
         deploy/setup/deps.sh build
-        deploy/setup/build.sh image kvd kvctl
+        deploy/setup/build.sh "$profile" kvd kvctl
     fi
     deploy/setup/rocksdb.sh copy "$binaries/kvd" "$1/lib"
     cp "$binaries/kvd" "$binaries/kvctl" deploy/root.sh /etc/ssl/certs/ca-certificates.crt "$1/"
@@ -56,7 +57,7 @@ if [ "$base" = debian ]; then
     input=("$context")
 else
     version=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -1)
-    input=(--file deploy/Dockerfile --build-arg "BASE=$base" --build-arg "PROFILE=${NEZHA_PROFILE:-dev}" .)
+    input=(--file deploy/Dockerfile --build-arg "BASE=$base" --build-arg "PROFILE=$profile" .)
 fi
 
 revision=$(git describe --always --abbrev=40 --exclude '*' --dirty 2>/dev/null || echo unknown)

@@ -5,6 +5,8 @@ Builds, scripts and single Rust tests share one queue. The longest task starts f
 each run writes its own to target/test/seconds.txt. The output of each section is in target/test/SECTION.log.
 
 With --all, the sections are jobs that run one after the other. A later run skips the jobs that have passed on the same commit.
+
+NEZHA_PROFILE selects the build of kvd and kvctl: release (default), or dist for the programs as they ship.
 """
 
 import argparse
@@ -25,7 +27,7 @@ import time
 import traceback
 
 from machine import DOCKER, ROOT
-from sections import BUILDS, LOGS, ONLY_COMPLETE, PRODUCT, SECTIONS, SEED, SYSTEMS, Job
+from sections import BUILDS, LOGS, ONLY_COMPLETE, PRODUCT, PROFILE, PROGRAMS, SECTIONS, SEED, SYSTEMS, Job
 
 CORES = len(os.sched_getaffinity(0))
 # Number of slots for running tasks: two for each core, because tests often wait, and at most 12 for the one disk.
@@ -218,7 +220,7 @@ def run_all(jobs, is_strict):
     file, results = LOGS / "jobs.json", []
     commits = json.loads(file.read_text()) if file.exists() else {}
     # Without git, nothing identifies the sources.
-    known = commits.setdefault(commit, {}) if commit else {}
+    known = commits.setdefault(f"{commit} {PROFILE}", {}) if commit else {}
     try:
         for job in jobs:
             if known.get(str(job), [None])[0] in ["passed", "passed" if is_strict else "passed in part"]:
@@ -232,7 +234,7 @@ def run_all(jobs, is_strict):
             if job.section == "build" and summarize(own) == "FAILED":
                 break
     finally:
-        print(f"\n{'job':<14}{'minutes':>8}  on commit {commit}")
+        print(f"\n{'job':<14}{'minutes':>8}  on commit {commit}, profile {PROFILE}")
         for job in jobs_of(SECTIONS, is_complete=True):
             verdict, minutes = known.get(str(job), ("not run", None))
             print(f"{job!s:<14}{'' if minutes is None else f'{minutes:.0f}':>8}  {verdict}")
@@ -249,7 +251,7 @@ def parse():
     about = [f"{title}:\n" + "".join(f"  {name:<12}{each.about}\n" for name, each in group.items()) for title, group in groups.items()]
     parser = argparse.ArgumentParser(description=__doc__, epilog="\n".join(about), formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--systems", action="store_true", help="run the tests that need large third-party systems")
-    parser.add_argument("--all", action="store_true", help="run all sections, and long tests completely, on the programs as they ship")
+    parser.add_argument("--all", action="store_true", help="run all sections, and long tests completely")
     parser.add_argument("--only", help="sections or jobs to run, separated by commas; `build` only builds")
     parser.add_argument("--pick", type=int, choices=range(1, len(SECTIONS)), metavar="N", help="run only N sections, which NEZHA_PICK_SEED draws")
     parser.add_argument("--list", action="store_true", help="print the names of the jobs, and run nothing")
@@ -274,8 +276,9 @@ def main():
         del os.environ[name]
     # After `su`, PATH lacks the programs for root.
     os.environ["PATH"] += ":/usr/sbin:/sbin"
+    os.environ["NEZHA_BIN_DIR"] = str(PROGRAMS)
     if options.all:
-        os.environ |= {"NEZHA_TEST_ALL": "1", "NEZHA_PROFILE": "dist"}
+        os.environ["NEZHA_TEST_ALL"] = "1"
     if "CI" in os.environ:
         # Incremental compilation only costs time in CI, which builds once.
         os.environ.setdefault("CARGO_INCREMENTAL", "0")

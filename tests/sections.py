@@ -12,8 +12,11 @@ import typing
 import machine
 from machine import ROOT
 
-# The optimized programs, which the tests start.
-PROGRAMS = ROOT / "target/release"
+# The optimized programs, which the tests start, and their profile.
+PROFILE = os.environ.get("NEZHA_PROFILE") or "release"
+PROGRAMS = ROOT / "target" / PROFILE
+# The programs of `make run`, which the documents use, and the simulation.
+RELEASE = ROOT / "target/release"
 # The fault harness, and a kvd with planted bugs.
 TOOLS = ROOT / "target/debug"
 LOGS = ROOT / "target/test"
@@ -67,9 +70,9 @@ def has_planted_bugs(program):
 
 
 def check_programs(output):
-    # Clippy checks only the profile test.
+    # Clippy checks only the profile dev.
     assert not re.search("^warning:", output, re.MULTILINE), "the optimized build has warnings"
-    assert not has_planted_bugs(PROGRAMS / "kvd"), "target/release/kvd has planted bugs"
+    assert not has_planted_bugs(PROGRAMS / "kvd"), f"{PROGRAMS}/kvd has planted bugs"
 
 
 def check_tests(output):
@@ -83,9 +86,9 @@ def cargo_task(name, command, after=(), **more):
 
 
 BUILDS = [
-    cargo_task("programs", "deploy/setup/build.sh release kvd kvctl", check=check_programs),
+    cargo_task("programs", " && ".join(f"deploy/setup/build.sh {each} kvd kvctl" for each in {PROFILE, "release"}), check=check_programs),
     cargo_task("tests", f"cargo test {WORKSPACE} --no-run --message-format=json-render-diagnostics >{LOGS}/tests.json", check=check_tests),
-    cargo_task("simulator", "NEZHA_PROFILE=dev deploy/setup/build.sh release nezha-sim"),
+    cargo_task("simulator", "deploy/setup/build.sh release nezha-sim"),
 ]
 PROGRAMS_AND_TESTS = ("programs", "tests")
 HARNESS = [machine.NAMESPACES, machine.MOUNTS, machine.TRACING, machine.CGROUPS]
@@ -216,7 +219,7 @@ def rust_tests():
         needs = needs_by_test[str(test)]
         section = "neighbour" if test.name == NEIGHBOUR else "s3" if machine.SEAWEEDFS in needs else RUST_SECTIONS.get(test.target, "unit")
         after = {"unit": (), "replay": ("simulator",)}.get(section, ("programs",))
-        command = f"NEZHA_BIN_DIR={PROGRAMS} {test.program} --exact {test.name}"
+        command = f"NEZHA_BIN_DIR={RELEASE if section == 'replay' else PROGRAMS} {test.program} --exact {test.name}"
         slots = 3 if re.match(HEAVY_TESTS, test.name) else int("programs" in after)
         task = Task(command, needs, str(test), after, slots=slots, cwd=test.package, is_left_out=test.name in left_out)
         found.append((section, task))
@@ -235,9 +238,8 @@ def guide(group, *needs, **more):
 
 def verify(job):
     yield Task("cargo fmt --all --check", [machine.RUSTFMT], after=(), slots=0)
-    yield cargo_task("clippy", f"cargo clippy {WORKSPACE} --profile test --all-targets -- --deny=warnings", needs=[machine.CLIPPY])
-    # With the profile of clippy, rustdoc reuses the dependencies that clippy has checked.
-    yield cargo_task("rustdoc", f"RUSTDOCFLAGS=-Dwarnings cargo doc {WORKSPACE} --no-deps --profile test --document-private-items")
+    yield cargo_task("clippy", f"cargo clippy {WORKSPACE} --all-targets -- --deny=warnings", needs=[machine.CLIPPY])
+    yield cargo_task("rustdoc", f"RUSTDOCFLAGS=-Dwarnings cargo doc {WORKSPACE} --no-deps --document-private-items")
     yield Task("target/cargo-deny/bin/cargo-deny --locked check bans licenses sources", [machine.CARGO_DENY], "cargo-deny", after=(), slots=0)
     yield Task("target/ruff/bin/ruff check", [machine.RUFF], "ruff", after=(), slots=0)
     # The first line identifies a shell script, because some names lack `.sh`.
@@ -384,7 +386,7 @@ def pods(job):
 def package(job):
     needs = [machine.DOCKER, machine.SYSTEMD]
     yield Task("target/actionlint/bin/actionlint .github/workflows/*", [machine.ACTIONLINT], "actionlint", ())
-    command = "DPKG_DEB_COMPRESSOR_TYPE=none deploy/package/build.sh target/release target/test/package nezha:package-test"
+    command = f"DPKG_DEB_COMPRESSOR_TYPE=none deploy/package/build.sh {PROGRAMS} target/test/package nezha:package-test"
     yield Task(command, needs, "packages", locks=["docker"])
     yield pytest("deploy/test_package.py -x", *needs, after=["packages"], slots=2)
 

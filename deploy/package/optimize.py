@@ -9,6 +9,7 @@ import contextlib
 import os
 import pathlib
 import re
+import shutil
 import subprocess
 import tempfile
 
@@ -37,7 +38,9 @@ def build(flag):
     # With a target, cargo does not pass the flag to build scripts.
     target = run("rustc", "--print", "host-tuple")
     flags = f"{ENV.get('RUSTFLAGS', '')} {flag}"
-    run("deploy/setup/build.sh", "pgo", "kvd", NEZHA_PROFILE="dist", CARGO_BUILD_TARGET=target, RUSTFLAGS=flags)
+    run("deploy/setup/build.sh", "dist", "kvd", CARGO_BUILD_TARGET=target, RUSTFLAGS=flags)
+    KVD.parent.mkdir(exist_ok=True)
+    shutil.copy(ROOT / "target" / target / "dist/kvd", KVD)
 
 
 def field(number, value):

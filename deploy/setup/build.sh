@@ -1,13 +1,16 @@
 #!/bin/bash
-# Builds optimized programs into target/FOLDER. Usage: build.sh FOLDER PROGRAM... Without arguments, it only
-# provides RocksDB for other calls of cargo.
+# Builds programs with cargo into target/PROFILE, and reports progress. Usage: build.sh PROFILE PROGRAM... Without a program,
+# it only provides RocksDB for other calls of cargo.
 #
-# NEZHA_PROFILE is dev (default), or dist: the programs as they ship, with the bundled RocksDB.
+# PROFILE is release, or dist: the programs as they ship, with the bundled RocksDB.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-folder=target/${1:-} programs=("${@:2}")
-# Every build selects the whole workspace, so that the features of a dependency never change.
-build=(cargo build --workspace --locked "${programs[@]/#/--bin=}")
+profile=${1:-}
+programs=("${@:2}")
+if ! [[ "$profile" =~ ^(release|dist)$ ]]; then
+    echo "unknown profile '$profile': choose release or dist" >&2
+    exit 2
+fi
 
 # Cargo prints nothing while it compiles RocksDB or a large crate.
 report_progress() {
@@ -19,18 +22,15 @@ report_progress() {
 # The loop ends when this script closes the pipe.
 exec 8> >(report_progress)
 
-if [ "${NEZHA_PROFILE:-dev}" = dist ]; then
+if [ "$profile" = dist ]; then
     # Replaces the settings of target/rocksdb.toml.
     export RUSTFLAGS=${RUSTFLAGS:-} ROCKSDB_STATIC=1
-    library=$(deploy/setup/rocksdb.sh bundled dist) built=target/${CARGO_BUILD_TARGET:-.}/dist
-    [ "$#" -eq 0 ] || ROCKSDB_LIB_DIR=$library "${build[@]}" --profile dist
+    ROCKSDB_LIB_DIR=$(deploy/setup/rocksdb.sh bundled dist)
+    export ROCKSDB_LIB_DIR
 else
     deploy/setup/rocksdb.sh configure
-    # The dependencies are in target/debug, but the programs there are those of the tests.
-    built=target/optimized/debug
-    [ "$#" -eq 0 ] || CARGO_BUILD_BUILD_DIR=target "${build[@]}" --target-dir target/optimized
 fi
-mkdir -p "$folder"
-for program in "${programs[@]}"; do
-    [ "$folder/$program" -ef "$built/$program" ] || ln -f "$built/$program" "$folder/"
-done
+if [ "${#programs[@]}" -gt 0 ]; then
+    # Every build selects the whole workspace, so that the features of a dependency never change.
+    cargo build --workspace --locked --profile "$profile" "${programs[@]/#/--bin=}"
+fi

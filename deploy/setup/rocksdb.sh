@@ -51,7 +51,7 @@ configure() {
     if has_ready_library "$folder"; then
         settings="target.'cfg(unix)'.rustflags = ['-Clink-arg=-Wl,-rpath,\$ORIGIN/../lib/nezha:$folder']"
     else
-        folder=$(bundled dev) settings="env.ROCKSDB_STATIC = '1'"
+        folder=$(bundled release) settings="env.ROCKSDB_STATIC = '1'"
     fi
     mkdir -p "$root/target"
     printf "env.ROCKSDB_LIB_DIR = '%s'\n%s\n" "$folder" "$settings" >"$root/target/rocksdb.toml.$$"

@@ -12,7 +12,7 @@ if [ "$#" -gt 1 ]; then targets=("${@:2}"); fi
 
 # Cargo keeps the crates that this wrapper compiles apart from those of other builds.
 RUSTC_WORKSPACE_WRAPPER=$PWD/tests/fuzz/rustc.sh \
-    cargo build --workspace --locked --profile test --features nezha-fuzz/libfuzzer-sys --bin nezha-fuzz
+    cargo build --workspace --locked --features nezha-fuzz/libfuzzer-sys --bin nezha-fuzz
 program=$PWD/target/debug/nezha-fuzz
 
 # Limits the address space to 1 GiB, so that an allocation of a corrupt length fails.

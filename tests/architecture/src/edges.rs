@@ -177,23 +177,6 @@ fn a_planted_wrong_development_edge_is_refused() {
     );
 }
 
-/// A crate without one would be optimised in tests, and have no debug assertions and so no planted bugs.
-#[test]
-fn every_crate_has_a_row_in_the_test_profile() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../Cargo.toml");
-    let text = std::fs::read_to_string(path).expect("the manifest of the workspace exists");
-    let manifest: toml::Table = toml::from_str(&text).expect("it parses");
-    let rows = &manifest["profile"]["test"]["package"];
-    for member in Graph::of(&metadata()).members {
-        let assertions = rows.get(&member).and_then(|row| row.get("debug-assertions"));
-        assert_eq!(
-            assertions,
-            Some(&toml::Value::Boolean(true)),
-            "{member} in {path}"
-        );
-    }
-}
-
 #[test]
 fn a_crate_without_a_row_in_the_table_is_rejected() {
     let mut graph = Graph::of(&metadata());

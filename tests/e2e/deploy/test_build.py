@@ -59,7 +59,7 @@ def test_the_steps_have_no_other_input():
     text = (ROOT / "deploy/Dockerfile").read_text()
     tools, _sources, build = text.split("\nFROM ")[1:4]
     assert re.findall(r"(?m)^(?:ARG|COPY|ADD) .*|\$BUILD", tools + build)[:6] == [
-        "ARG PROFILE=dev",
+        "ARG PROFILE=release",
         "COPY deploy/setup/cxx.sh /usr/local/bin/",
         "COPY --from=sources /inputs/dependencies .",
         "$BUILD",
@@ -77,6 +77,6 @@ def test_make_up_and_down_on_a_mac(tmp_path):
         (tmp_path / name).chmod(0o755)
     mac = {"cwd": ROOT, "env": {"PATH": str(tmp_path), "NEZHA_BACKUP": str(tmp_path / "backup")}}
     printed = output("make", "up", "down", **mac)
-    for command in ("PROFILE=dev", "up --detach n1 n2 n3", "run -T --rm", "up --detach backup", "down --remove-orphans"):
+    for command in ("PROFILE=release", "up --detach n1 n2 n3", "run -T --rm", "up --detach backup", "down --remove-orphans"):
         assert command in printed
     assert "`make run` needs Linux" in run("make", "run", check=False, **mac).stderr
