@@ -48,12 +48,14 @@ fn build_programs_of_other_packages() {
     let (Some(cargo), Ok(tested)) = (std::env::var_os("CARGO"), std::env::var("CARGO_PKG_NAME")) else {
         return;
     };
-    for (package, features) in [("nezha", "testing"), ("kvctl", "")] {
-        if package == tested {
+    // The features add the planted bugs.
+    for (package, features) in [("nezha", "testing"), ("kvctl", "nezha-backup/testing")] {
+        // With --release, cargo has built the program into another directory.
+        if package == tested && cfg!(debug_assertions) {
             continue;
         }
         let status = Command::new(&cargo)
-            .args(["build", "--package", package, "--features", features])
+            .args(["build", "--locked", "--package", package, "--features", features])
             .arg("--target-dir")
             .arg(target_dir())
             .status()
