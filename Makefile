@@ -16,6 +16,9 @@ SHELL := /bin/bash
 CARGO_SELECT := --workspace --locked
 # Profile of the programs for tests, benchmarks and images: release, or dist for the programs as they ship.
 PROFILE = $(or $(NEZHA_PROFILE),release)
+ifneq ($(filter-out release dist,$(NEZHA_PROFILE)),)
+$(error unknown NEZHA_PROFILE '$(NEZHA_PROFILE)': choose release or dist)
+endif
 DATA_DIR ?= $(CURDIR)/target/local-cluster
 CLIENT_PORT ?= 7379
 PEER_PORT ?= 7479

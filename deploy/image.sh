@@ -10,10 +10,14 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
+profile=${NEZHA_PROFILE:-release}
+if ! [[ "$profile" =~ ^(release|dist)$ ]]; then
+    echo "unknown NEZHA_PROFILE '$profile': choose release or dist" >&2
+    exit 2
+fi
 # Fails with the message of Docker if its engine does not run.
 docker version >/dev/null
 tag=${1:-nezha:dev}
-profile=${NEZHA_PROFILE:-release}
 rust=$(sed -n 's/^ARG BASE=//p' deploy/Dockerfile)
 base=${BASE:-}
 if [ -z "$base" ]; then

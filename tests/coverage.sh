@@ -14,6 +14,7 @@ folder=$PWD/target/coverage tools=target/llvm-tools/bin
 deploy/setup/deps.sh conda llvm-tools "$(rustc -vV | sed -n 's/^LLVM version: //p')"
 if [ "${1:-}" != --report ]; then
     mkdir -p "$folder"
+    export NEZHA_PROFILE=release
     export RUSTC_WORKSPACE_WRAPPER=$PWD/tests/coverage.sh LLVM_PROFILE_FILE="$folder/%c%4m.profraw"
     trap 'rm -f target/release/{kvd,kvctl,nezha-sim}' EXIT
     tests/run.py --only build

@@ -108,7 +108,7 @@ def go_back_by_import(cluster, scratch):
 
 def test_a_mixed_cluster_serves_and_upgrades(scratch):
     release = pathlib.Path(subprocess.check_output([ROOT / "tests/e2e/releases/build.sh"], text=True).strip())
-    # Both report the same version until the next release.
+    # Both can report the same version.
     assert not filecmp.cmp(release / "kvd", PROGRAMS / "kvd", shallow=False), "this build is the release"
     with MixedCluster(release, scratch / "cluster") as cluster:
         attend = [ROOT / "target/debug/nezha-jepsen", "attend", f"--members={cluster.members}", "--workload=mixed", f"--seed={SEED}"]
