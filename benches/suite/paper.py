@@ -191,7 +191,8 @@ class Suite(Stage):
     def full_scans(self, limit, cluster, turn, seconds):
         """Measures the paper's scan: from the disk with a memory limit, and then from the page cache.
 
-        A scan can make Nezha's gc sort the values, so the first one has a figure of its own.
+        Nezha's gc sorts short values because of the limit, and others after a scan. The first scan therefore has
+        a figure of its own.
         """
         keys = plan.keys_of(self.options, turn)
         measured = self.loaded(cluster, turn.size, keys)

@@ -27,6 +27,7 @@ def measure(options):
     benchmark = BENCHMARKS[options.mode]
     results = Results(options.output or options.work_dir / f"{options.mode}.jsonl")
     fixed = {name: getattr(options, name) for name in ("mode", "kvd", "kvd_options", *benchmark.FIXED)}
+    fixed["profile"] = options.bin_dir.name
     results.check(fixed)
     say(f"results go to {results.path}")
     results.add("facts", **machine_facts(options.work_dir, options.kvd or options.bin_dir / "kvd"))

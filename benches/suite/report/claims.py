@@ -35,7 +35,7 @@ def source_of(figures, op, system="nezha"):
         return "ycsb", "YCSB load"
     if op != "scan":
         return "sizes", op
-    return ("scan", "full scan from the disk") if figures.sizes("scan") else ("sizes", "short scan")
+    return ("scan", "later full scans from the disk") if figures.sizes("scan") else ("sizes", "short scan")
 
 
 def sizes_of(figures, part):
@@ -51,10 +51,10 @@ def sizes_with_both(figures, part, above, below):
     return [size for size in sizes_of(figures, part) if {above, below} <= systems_at(size)]
 
 
-def mean_ratios(figures, op, above="nezha", below="original"):
-    """Returns the mean ratio, or None, for each combination in SETTINGS."""
+def mean_ratios(figures, op, above="nezha", below="original", phase=None):
+    """Returns the mean ratio, or None, for each combination in SETTINGS. `phase` replaces the usual phase of `op`."""
     part, _ = source_of(figures, op, above)
-    sizes, read = sizes_of(figures, part), of("load" if part == "ycsb" else op, "rate")
+    sizes, read = sizes_of(figures, part), of(phase or ("load" if part == "ycsb" else op), "rate")
     return [
         figures.mean_ratio(under(above, first), under(below, second), sizes, read, part)
         for first, second in SETTINGS.values()
@@ -73,6 +73,10 @@ def of_the_paper(figures):
             part, name = source_of(figures, op, above)
             sizes = ", ".join(map(size_name, sizes_with_both(figures, part, above, below)))
             rows.append([f"{name}: {above} over {below}", f"{claim:.3f}", *map(text_of, ours), sizes])
+    if any(first_scans := mean_ratios(figures, "scan", phase="scan-first")):
+        sizes = ", ".join(map(size_name, sizes_with_both(figures, "scan", "nezha", "original")))
+        title = "first full scan from the disk: nezha over original"
+        rows.append([title, f"{MAIN_RESULTS['scan']:.3f}", *map(text_of, first_scans), sizes])
     note = (
         "Geometric means over the value sizes, with the extremes of single repetitions "
         "in brackets. The paper loads 100 GB. Its prototype never syncs, reads without consensus, and ran on other "

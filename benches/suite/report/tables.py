@@ -43,7 +43,7 @@ def tables(figures):
     found += [
         background(figures, "sizes", "load", "Background work after the load"),
         background(figures, "scan", "load", "Background work after the load for the full scan"),
-        background(figures, "scan", "restart", "Background work after the restart with the memory limit"),
+        background(figures, "scan", "restart", "Background work with the memory limit, once the restarted node is ready"),
         background(figures, "scan", "scan", "Background work after the first full scan"),
         written(figures, "sizes", "Bytes written per logical byte"),
         written(figures, "scan", "Bytes written per logical byte, load for the full scan"),
