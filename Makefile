@@ -70,7 +70,7 @@ help:
 	@echo "make bench        compare with etcd through etcd's client and through Nezha's, and create reports (55 minutes, resumable)"
 	@echo "make bench-cloud  the part of make bench with the emulated disks and links of a cloud (needs root, ten minutes)"
 	@echo "make paper-short  run YCSB on Nezha and on the paper's baseline (under ten minutes)"
-	@echo "make paper        run the paper's comparison with its baselines, and create a report (four hours, resumable)"
+	@echo "make paper        run the paper's comparison with its baselines, and create a report (two to four hours, resumable)"
 	@echo "make bench-short  a part of make bench that shows the effect of a change in ten minutes"
 	@echo "make scale        measure one and three members with much more data than memory, and create a report (needs root, resumable)"
 	@echo "make report       create the reports again from the existing results of the benchmarks"

@@ -65,7 +65,7 @@ TXN_KEYS = 2000
 
 ENGINES = ["nezha-nogc", "original", "original-synced", "pasv", "dwisckey"]
 PAPER = {
-    "help": "the paper's comparison: loads of 4 GB, gets, scans, YCSB Load and A-F; about four hours",
+    "help": "the paper's comparison: loads of 4 GB, gets, scans, YCSB Load and A-F; two to four hours",
     # The baselines have no history.
     "history": "off",
     "puts": "load",

@@ -34,7 +34,7 @@ NAMES = {
     "dwisckey": "values in RocksDB's blob files",
 }
 SETTING_NAMES = {"paper": " (untuned)", "tuned": " (tuned)"}
-PUBLISHED = "published result, with 100 GB and no syncs"
+PUBLISHED = "published result, with 100 GB"
 PUBLISHED_COLOUR = "#999999"
 OTHER = ("#000000", "h")
 QUANTILES = {"p50": "50", "p90": "90", "p99": "99", "p999": "99.9", "max": "max"}
@@ -314,13 +314,13 @@ def ycsb(figures):
     if not (systems := figures.systems("ycsb")):
         return None
     size = figures.sizes("ycsb")[0]
-    figure, axes = panels(len(WORKLOADS), width=max(1.5, 0.6 * len(systems)), height=3)
+    figure, axes = panels(len(WORKLOADS), width=1.6, height=3.4)
     for axis, (phase, title) in zip(axes, WORKLOADS.items()):
         for x, system in enumerate(systems):
             rate = figures.middle("ycsb", system, size, of(phase, "rate")) or 0
             bar = axis.bar(x, rate, label=name_of(system), **bar_style(system))
-            axis.bar_label(bar, [f"{rate:,.0f}"], padding=2)
-        axis.margins(y=0.12)
+            axis.bar_label(bar, [f"{rate:,.0f}"], padding=2, rotation=90)
+        axis.margins(y=0.22)
         axis.set(xlabel=title, xticks=[], yticks=[])
     axes[0].set_ylabel("operations per second")
     figure.suptitle(f"YCSB with {ycsb_conditions(figures)}. Each workload has its own scale.")
