@@ -95,7 +95,7 @@ impl Readiness {
         let is_new = has_leader && info != search.info;
         let failing_since = *search.failing_since.get_or_insert(now);
         let may_change = has_leader && self.may_replace_leader(failing_since);
-        let until = if call.may_forward() && (is_new || may_change || self.expects_leader()) {
+        let until = if call.may_forward() && (is_new || may_change || self.expects_leader(&info)) {
             call.deadline
         } else if call.waits_for_leader() {
             search.started + self.raft.timing().leader_wait()

@@ -28,8 +28,6 @@ pub struct Readiness {
     pub(crate) store: Arc<Store>,
     /// Whether this node has had no leader for [`nezha_raft::Timing::leaderless`].
     is_leaderless: watch::Sender<bool>,
-    /// Whether this node has lost its leader recently, and reaches a majority.
-    is_electing: AtomicBool,
     /// Notified when the leader or [`Readiness::expects_leader`] changes, and when this node stops.
     pub(crate) leader_changed: Notify,
     stopping: AtomicBool,
@@ -46,7 +44,6 @@ impl Readiness {
             store: responder.store.clone(),
             responder,
             is_leaderless: watch::Sender::new(false),
-            is_electing: AtomicBool::new(false),
             leader_changed: Notify::new(),
             stopping: AtomicBool::new(false),
             stopped: Notify::new(),
@@ -84,16 +81,18 @@ impl Readiness {
         drop(self.is_leaderless.subscribe().wait_for(|is_lost| *is_lost).await);
     }
 
-    /// Whether a transfer or an election will soon give this node a new leader.
-    pub fn expects_leader(&self) -> bool {
-        self.is_electing.load(Ordering::Relaxed) || self.raft.is_leader_changing()
+    /// Whether a transfer or an election will soon give this node a new leader. `info` must be the
+    /// one in which the caller has looked for the leader.
+    pub fn expects_leader(&self, info: &LeaderInfo) -> bool {
+        info.is_electing || self.raft.is_leader_changing()
     }
 
     /// Waits until this node has no leader and expects none.
     pub async fn wait_no_majority(&self) {
         loop {
             let changed = self.leader_changed.notified();
-            if self.responder.leader.load().leader.is_none() && !self.expects_leader() {
+            let info = self.responder.leader_info();
+            if info.leader.is_none() && !self.expects_leader(&info) {
                 return;
             }
             changed.await;
@@ -103,9 +102,10 @@ impl Readiness {
     /// Checks that this node has a leader or is about to have one, if a call requires that. It fails at the
     /// latest when [`Readiness::interrupted`] ends the running calls. Errors: NO_LEADER.
     pub fn check_leader(&self, requires_leader: bool) -> Result<(), CallError> {
+        let info = self.responder.leader.load();
         if requires_leader
-            && self.responder.leader.load().leader.is_none()
-            && (*self.is_leaderless.borrow() || !self.expects_leader())
+            && info.leader.is_none()
+            && (*self.is_leaderless.borrow() || !self.expects_leader(&info))
         {
             return Err(self.responder.not_leader());
         }
@@ -239,7 +239,7 @@ impl Readiness {
         loop {
             let metrics = self.raft.metrics();
             self.raft.track_commits();
-            let info = LeaderInfo::from(&metrics);
+            let mut info = LeaderInfo::from(&metrics);
             if info.leader.is_some() {
                 had_leader = Instant::now();
             }
@@ -250,11 +250,10 @@ impl Readiness {
                     tracing::warn!(term = info.term, "still no leader");
                 }
             }
-            let is_electing = info.leader.is_none()
+            info.is_electing = info.leader.is_none()
                 && last_leader.is_some()
                 && had_leader.elapsed() < self.raft.timing().attempt_timeout()
                 && self.raft.may_reach_majority();
-            self.is_electing.store(is_electing, Ordering::Relaxed);
             if info != **self.responder.leader.load() {
                 if info.leader != self.responder.leader.load().leader {
                     match &info.leader {
@@ -274,7 +273,8 @@ impl Readiness {
                 self.raft.notify_leader_change();
                 self.leader_changed.notify_waiters();
             }
-            if std::mem::replace(&mut has_expected, self.expects_leader()) != has_expected {
+            let expects_leader = self.expects_leader(&self.responder.leader.load());
+            if std::mem::replace(&mut has_expected, expects_leader) != expects_leader {
                 self.leader_changed.notify_waiters();
             }
             if let Some(reason) = metrics.stopped {

@@ -34,6 +34,9 @@ pub struct LeaderInfo {
     pub leader: Option<LeaderHint>,
     /// Peer address of the leader, to which this node forwards calls.
     pub leader_peer_addr: Option<String>,
+    /// Whether this node has lost its leader recently, and reaches a majority. It changes together with
+    /// `leader`: a call that saw neither a leader nor an election would fail.
+    pub is_electing: bool,
 }
 
 impl From<&RaftStatus> for LeaderInfo {
@@ -46,6 +49,7 @@ impl From<&RaftStatus> for LeaderInfo {
                 endpoint: leader.node.client_addr.clone(),
             }),
             leader_peer_addr: leader.map(|leader| leader.node.peer_addr.clone()),
+            is_electing: false,
         }
     }
 }
