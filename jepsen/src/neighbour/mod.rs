@@ -10,4 +10,4 @@ mod run;
 pub use attack::{Attack, Protocol, Way};
 pub use http2::{GRPC, Http2Connection, Window};
 pub use requests::{REQUESTS, Request, expand_template, find_method, grpc_message};
-pub use run::{Activity, INITIAL_WINDOW_BYTES, Neighbour};
+pub use run::{Activity, Neighbour};

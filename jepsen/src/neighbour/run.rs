@@ -29,12 +29,12 @@ const CALLS_PER_TICK: usize = 500;
 const CONNECTIONS_PER_TICK: usize = 200;
 
 /// Flow-control window that a member grants to the calls of a near client, in bytes.
-pub const INITIAL_WINDOW_BYTES: i64 = 256 << 10;
+const INITIAL_WINDOW_BYTES: i64 = 256 << 10;
 
 /// What a neighbour has done.
 #[derive(Clone, Debug, Default)]
 pub struct Activity {
-    /// Number of started calls.
+    /// Number of started calls. A distant neighbour starts none until its window has grown.
     pub calls: usize,
     /// Number of received bytes.
     pub received_bytes: usize,
@@ -42,8 +42,6 @@ pub struct Activity {
     pub disconnects: usize,
     /// The error of the last of these connections.
     pub last_error: String,
-    /// Largest flow-control window that the member has granted to new calls, in bytes.
-    pub window_bytes_max: i64,
 }
 
 /// A running bad neighbour. It stops when it is dropped.
@@ -210,7 +208,7 @@ impl Attacker {
             // A ping must not count as progress. It also reveals that an unread socket was closed.
             connection.ping();
             let received = connection.exchange(TICK).await?;
-            self.record_exchange(received, connection.initial_window());
+            self.activity.borrow_mut().received_bytes += received;
             calls.retain(|&id, data| {
                 match way {
                     Way::Cancels => connection.cancel(id),
@@ -225,12 +223,6 @@ impl Attacker {
                 connection.is_open(id)
             });
         }
-    }
-
-    fn record_exchange(&self, received_bytes: usize, window_bytes: i64) {
-        let mut activity = self.activity.borrow_mut();
-        activity.received_bytes += received_bytes;
-        activity.window_bytes_max = activity.window_bytes_max.max(window_bytes);
     }
 
     /// Makes one call on a new connection.

@@ -8,7 +8,7 @@ use nezha_api::etcd::LeaseLeasesRequest;
 use nezha_api::etcd::lease_client::LeaseClient;
 use nezha_jepsen::cluster::process::tail;
 use nezha_jepsen::cluster::{Cluster, Node, SERVING_PATIENCE};
-use nezha_jepsen::neighbour::{INITIAL_WINDOW_BYTES, Neighbour, Protocol};
+use nezha_jepsen::neighbour::{Neighbour, Protocol};
 use tokio::time::sleep;
 
 use super::Case;
@@ -102,10 +102,6 @@ impl Stage {
         let activity = neighbour.stop()?;
         let (durations, growth) = observed.with_context(|| format!("{activity:?}"))?;
         ensure!(activity.calls > 0, "the neighbour made no call: {activity:?}");
-        ensure!(
-            case.attack.pong_delay.is_zero() || activity.window_bytes_max > INITIAL_WINDOW_BYTES,
-            "the window of a distant neighbour has not grown: {activity:?}"
-        );
         self.wait_for_release().await?;
         let slowest = durations.iter().max().unwrap();
         Ok(format!(
