@@ -1,13 +1,19 @@
 //! TLS of all clusters and clients of this process.
 
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::path::Path;
 use std::sync::OnceLock;
 
 use anyhow::{Context, Result};
 use nezha_client::Dialer;
 use nezha_transport::ClusterCertificates;
+use parking_lot::Mutex;
 
 static CERTIFICATES: OnceLock<ClusterCertificates> = OnceLock::new();
+/// The results of [`node_options`] by name and host. Clusters in different network namespaces have the same
+/// addresses, and must not replace each other's files.
+static NODE_OPTIONS: Mutex<BTreeMap<(String, String), Vec<String>>> = Mutex::new(BTreeMap::new());
 
 /// Enables TLS, with new certificates in `dir`. Call it before the first cluster is created.
 pub fn enable(dir: &Path) -> Result<()> {
@@ -29,7 +35,11 @@ pub fn node_options(name: &str, host: &str) -> Result<Vec<String>> {
     let Some(certificates) = certificates() else {
         return Ok(Vec::new());
     };
-    Ok(certificates.node_options(name, host)?)
+    let options = match NODE_OPTIONS.lock().entry((name.to_owned(), host.to_owned())) {
+        Entry::Occupied(issued) => issued.get().clone(),
+        Entry::Vacant(missing) => missing.insert(certificates.node_options(name, host)?).clone(),
+    };
+    Ok(options)
 }
 
 /// Returns the environment variables with which kvctl connects.

@@ -379,3 +379,19 @@ fn silent_connections_and_half_handshakes_exclude_no_client() {
         assert!(growth < GROWTH_MAX, "{growth} bytes");
     });
 }
+
+/// Regression: plain `cargo test` runs several tests in one process. A cluster then replaced the files with
+/// which a cluster in another network namespace was starting.
+#[test]
+fn clusters_with_the_same_addresses_keep_their_certificates() {
+    let cluster = Cluster::new(1);
+    let node = &cluster.nodes[0];
+    let read = |options: &[String]| {
+        let files = options.iter().map(|option| option.split_once('=').unwrap().1);
+        Vec::from_iter(files.map(|file| std::fs::read_to_string(file).unwrap()))
+    };
+    let before = read(&node.tls);
+    let (host, _) = node.client.rsplit_once(':').unwrap();
+    tls::node_options(&node.name, host).unwrap();
+    assert_eq!(read(&node.tls), before);
+}
