@@ -40,6 +40,8 @@ TIMEOUT = 45 * 60
 LONG = 10
 # Number of lines of a failed task that the summary repeats.
 FAILURE_LINES = 40
+# The first panic of a Rust test, or the first error of pytest. The logs of members follow it, and can fill these lines.
+FAILURE_CAUSE = re.compile(r"^thread .* panicked at .*\n.*|^E   .*", re.MULTILINE)
 # These variables of the user's shell, and those that make passes on, could lead a test to the user's own
 # cluster or data.
 USER_SETTINGS = re.compile(r"(KVD|KVCTL|ETCD|ETCDCTL|PATRONI|COMPOSE|AWS)_.*|NEZHA_BACKUP.*|VOLUMES|KUBECONFIG|MAKEFLAGS")
@@ -209,6 +211,9 @@ def run_jobs(jobs):
     for need in dict.fromkeys(need for result in results for need in result.unmet):
         names = sorted(result.name for result in results if need in result.unmet)
         print(f"\nNot run, for lack of {need.what} ({need.problem()}):", *names, sep="\n  ")
+    for result in results:
+        if result.verdict == "FAILED" and (cause := FAILURE_CAUSE.search(result.output)):
+            print(f"\n{result.name} has failed:\n{cause[0]}")
     return results
 
 

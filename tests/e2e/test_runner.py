@@ -51,6 +51,12 @@ def test_a_failed_task_fails_the_run_and_stops_the_tasks_after_it():
     assert "0 passed, 1 failed, 1 skipped" in printed
 
 
+def test_the_output_ends_with_the_panic_of_a_test_that_prints_long_logs():
+    panics = Task("echo 'thread main panicked at a.rs:1:'; echo no leader; seq 1000; false", name="test", after=())
+    _, printed = run_tasks([panics])
+    assert printed.splitlines()[-5:-2] == ["test has failed:", "thread main panicked at a.rs:1:", "no leader"]
+
+
 def test_tasks_with_a_common_lock_do_not_overlap():
     tasks = [Task('mkdir "$LOGS/held" && sleep 0.2 && rmdir "$LOGS/held"', name=name, after=(), locks=["x"]) for name in "ab"]
     assert run_tasks(tasks)[0] == [0]
