@@ -97,8 +97,8 @@ struct BugsArgs {
     /// Choose N of these bugs at random
     #[arg(long, value_name = "N")]
     pick: Option<usize>,
-    /// Time limit for each bug, in minutes
-    #[arg(long, default_value_t = 5, value_name = "N")]
+    /// Time limit for each bug, in minutes. Most bugs need one or two, but some need a rare order of faults
+    #[arg(long, default_value_t = 15, value_name = "N")]
     minutes: u64,
     /// Seed of the runs [default: random]
     #[arg(long)]
