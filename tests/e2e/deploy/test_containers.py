@@ -239,9 +239,13 @@ def fill_disk(loaded, node, name):
     ballast = loaded.cluster.volume_path(node) / "ballast"
 
     def fill():
-        run("dd", "if=/dev/zero", f"of={ballast}", "bs=1M", check=False)
-        left = shutil.disk_usage(ballast.parent).free
-        expect(left < 1 << 20, f"the disk of {node} is not full: {left} bytes free")
+        # The member frees space when its disk becomes short, possibly just after dd has ended.
+        for _ in range(10):
+            run("dd", "if=/dev/zero", f"of={ballast}", "bs=1M", "oflag=append", "conv=notrunc", check=False)
+            left = shutil.disk_usage(ballast.parent).free
+            if left < 1 << 20:
+                return
+        raise Failed(f"the disk of {node} is not full: {left} bytes free")
 
     loaded.fault(name, OTHER_MS, fill, ballast.unlink, hold=6)
 
