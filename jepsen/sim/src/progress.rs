@@ -1,6 +1,9 @@
 //! R25, R28: a connected majority commits within a time that follows from the conditions, in few terms.
 
+use std::sync::Arc;
 use std::time::Duration;
+
+use nezha_raft::SnapshotStep;
 
 use crate::runner::Runner;
 
@@ -69,11 +72,48 @@ impl Runner<'_> {
         if self.wait_for("all members run", SETTLE_TIMEOUT, is_settled)
             && self.wait_for_write("the repaired cluster acknowledges a write (R25)")
             && self.wait_for("a member leads", SETTLE_TIMEOUT, is_settled)
+            && let Some(leader) = self.leader()
             && self.inject_lasting_fault()
         {
-            self.wait_for_write("the majority acknowledges a write (R25)");
+            self.wait_for_write_without(leader);
             self.heal();
         }
+    }
+
+    /// Waits until the members other than the host `faulty` acknowledge a write.
+    ///
+    /// They may first need a snapshot to form a majority. The time limit of a commit does not cover its many
+    /// syncs, and therefore starts again after it.
+    fn wait_for_write_without(&mut self, faulty: usize) {
+        const WRITE: &str = "the majority acknowledges a write (R25)";
+        let invoked = self.recorder.invoked();
+        let has_write = |runner: &Runner<'_>| runner.recorder.has_write_after(invoked);
+        let is_decided = |runner: &Runner<'_>| has_write(runner) || runner.majority_needs_snapshot(faulty);
+        let what = format!("{WRITE}, or needs a snapshot");
+        if !self.wait_at_most(&what, self.commit_limit(), is_decided) || has_write(self) {
+            return;
+        }
+        let is_installed = |runner: &Runner<'_>| !runner.majority_needs_snapshot(faulty);
+        if self.wait_for(
+            "the majority has its snapshot (R25)",
+            SETTLE_TIMEOUT,
+            is_installed,
+        ) {
+            self.wait_for_write(WRITE);
+        }
+    }
+
+    /// Whether no majority remains without the host `faulty` and the members that receive a snapshot.
+    fn majority_needs_snapshot(&self, faulty: usize) -> bool {
+        let others = self
+            .members()
+            .filter(|host| !Arc::ptr_eq(host, &self.hosts[faulty]));
+        let steps = others.filter_map(|host| host.running()?.raft.incoming_snapshot().step());
+        let receivers = steps
+            .filter(|step| !matches!(step, SnapshotStep::Refused(_)))
+            .count();
+        let members = self.members().count();
+        members - 1 - receivers <= members / 2
     }
 
     /// Waits until a write that starts after this call is acknowledged.

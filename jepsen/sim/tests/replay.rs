@@ -154,3 +154,11 @@ fn a_majority_works_in_the_slowest_conditions() {
     let run = line(&["--seed", "1", "--seconds", "0", "--conditions", "300/500"]);
     assert!(run.violations.is_empty() && run.ok > 100, "{run:?}");
 }
+
+/// Regression (R25): the time limit of a write ended while the majority was waiting for a snapshot. Its
+/// receiver needs 500 ms for each sync.
+#[test]
+fn a_majority_may_wait_for_a_snapshot_on_a_slow_disk() {
+    let run = line(&["--seed", "1837671817"]);
+    assert!(run.violations.is_empty(), "{run:?}");
+}
