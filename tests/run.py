@@ -40,7 +40,7 @@ TIMEOUT = 45 * 60
 LONG = 10
 # Number of lines of a failed task that the summary repeats.
 FAILURE_LINES = 40
-# The first panic of a Rust test, or the first error of pytest. The logs of members follow it, and can fill these lines.
+# The first panic of a Rust test, or the first error of pytest. The summary ends with it, because long logs of members may follow it.
 FAILURE_CAUSE = re.compile(r"^thread .* panicked at .*\n.*|^E   .*", re.MULTILINE)
 # These variables of the user's shell, and those that make passes on, could lead a test to the user's own
 # cluster or data.

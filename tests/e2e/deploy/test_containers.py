@@ -239,7 +239,7 @@ def fill_disk(loaded, node, name):
     ballast = loaded.cluster.volume_path(node) / "ballast"
 
     def fill():
-        # The member frees space when its disk becomes short, possibly just after dd has ended.
+        # Gc may free space between the end of dd and the check.
         for _ in range(10):
             run("dd", "if=/dev/zero", f"of={ballast}", "bs=1M", "oflag=append", "conv=notrunc", check=False)
             left = shutil.disk_usage(ballast.parent).free
