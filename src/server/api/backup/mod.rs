@@ -184,3 +184,46 @@ fn last_applied_in_log(store: &Store) -> u64 {
     let in_log = applied.filter(|id| store.log().log_ids(id.index..id.index + 1).contains(id));
     in_log.map_or(0, |id| id.index)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use nezha_store::StoreOptions;
+    use nezha_store::data_dir::DataDir;
+    use nezha_store::index::{MapEngine, WriteSet};
+    use nezha_vlog::fs::CrashFs;
+    use nezha_vlog::{Entry, LogId, Payload, Vote};
+
+    use super::*;
+
+    #[test]
+    fn a_backup_reads_no_entry_that_a_snapshot_has_replaced() {
+        let data = DataDir::unlocked(Arc::new(CrashFs::new()), Path::new("/data")).unwrap();
+        let engine = Arc::new(MapEngine::default());
+        let (store, mut writer, _) = Store::open(Arc::new(data), engine, StoreOptions::default()).unwrap();
+        let vote = Vote {
+            term: 1,
+            node: 1,
+            committed: true,
+        };
+        store.log().save_vote(vote, Box::new(|_| {})).unwrap();
+        let entries = (1..=3).map(|index| Entry {
+            log_id: LogId::new(1, 1, index),
+            payload: Payload::Blank,
+        });
+        store.log().append(entries.collect(), Box::new(|_| {})).unwrap();
+        while writer.step().unwrap().is_some() {}
+
+        let last_readable = |applied| {
+            let mut change = WriteSet::default();
+            change.state.applied = Some(applied);
+            store.index().commit(change).unwrap();
+            last_applied_in_log(&store)
+        };
+        assert_eq!(last_readable(LogId::new(1, 1, 2)), 2);
+        // The snapshots of a later leader end within this log, and after it.
+        assert_eq!(last_readable(LogId::new(2, 2, 3)), 0);
+        assert_eq!(last_readable(LogId::new(2, 2, 9)), 0);
+    }
+}
