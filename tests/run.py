@@ -42,6 +42,8 @@ LONG = 10
 FAILURE_LINES = 40
 # The first panic of a Rust test, or the first error of pytest. The summary ends with it, because long logs of members may follow it.
 FAILURE_CAUSE = re.compile(r"^thread .* panicked at .*\n.*|^E   .*", re.MULTILINE)
+# The line with which pytest names a long test that the seed has not drawn.
+LEFT_OUT = re.compile(r"^left out: (.*\S)", re.MULTILINE)
 # These variables of the user's shell, and those that make passes on, could lead a test to the user's own
 # cluster or data.
 USER_SETTINGS = re.compile(r"(KVD|KVCTL|ETCD|ETCDCTL|PATRONI|COMPOSE|AWS)_.*|NEZHA_BACKUP.*|VOLUMES|KUBECONFIG|MAKEFLAGS")
@@ -145,6 +147,8 @@ class Queue:
 
     def record(self, result, found):
         self.results[result.name] = result
+        for name in LEFT_OUT.findall(result.output):
+            self.results[name] = Result(result.section, name, "left out")
         self.waiting += [(section, task) for section, task in found if section in self.sections]
         with open(self.logs[result.section], "a") as log:
             log.write(result.output)

@@ -11,7 +11,7 @@ import pytest
 pytest.register_assert_rewrite("e2e.migration.stores")
 
 from e2e.servers import Etcd, Nezha, started
-from e2e.support import MEMORY, SEED
+from e2e.support import MEMORY, SEED, report_left_out
 
 
 def pytest_addoption(parser):
@@ -37,7 +37,9 @@ def pytest_collection_modifyitems(config, items):
         shard, shards = map(int, os.environ.get("NEZHA_SHARD", "0/1").split("/"))
         first, own = items.index(drawn[0]), drawn[shard::shards]
         random.Random(SEED).shuffle(own)
-        items[first:] = own[: config.getoption("pick")] + [item for item in items[first:] if item not in drawn]
+        picked = own[: config.getoption("pick")]
+        report_left_out(own[len(picked) :])
+        items[first:] = picked + [item for item in items[first:] if item not in drawn]
 
 
 @pytest.fixture

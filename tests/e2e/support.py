@@ -99,3 +99,8 @@ def on_failure(request, report):
         raise
     if request.session.testsfailed > failures:
         report()
+
+
+def report_left_out(tests):
+    """Names the long tests that the seed has not drawn. tests/run.py counts these lines."""
+    print(*(f"\nleft out: {test.nodeid}" for test in tests))

@@ -98,6 +98,13 @@ def test_the_summary_counts_the_long_tests_that_are_left_out(monkeypatch):
     assert summary() == "4 passed, 0 failed, 0 skipped"
 
 
+def test_the_summary_counts_the_python_tests_that_are_left_out(monkeypatch):
+    monkeypatch.delenv("NEZHA_SHARD", raising=False)
+    codes, printed = run_tasks([sections.pytest("deploy/test_containers.py --collect-only --pick 3", after=())], ["--strict"])
+    assert codes == [0], printed
+    assert printed.splitlines()[-1].startswith("1 passed, 0 failed, 0 skipped, 5 left out")
+
+
 def test_a_rust_test_has_the_needs_of_all_rows_that_match():
     needs = {"process disk::": [machine.MOUNTS], "process disk::traced": [machine.TRACING]}
     with process_tests("api::get", "disk::full", "disk::traced", needs=needs):

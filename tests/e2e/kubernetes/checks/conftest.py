@@ -15,7 +15,7 @@ import pytest
 
 from clusters import ROOT
 from e2e.kubernetes.servers import Cluster, SecureNezha, install_kubernetes, raise_priority
-from e2e.support import SEED, on_failure
+from e2e.support import SEED, on_failure, report_left_out
 
 # The modules of this folder, in the order in which they run.
 GROUPS = ["start", "objects", "lists", "watches", "workloads", "overrides", "expiry", "restarts", "faults", "restore"]
@@ -48,13 +48,15 @@ def pytest_collection_modifyitems(config, items):
         return [item for item in checks if item in selected or item.function in needed or selected and group_of(item) == "start"]
 
     yield
-    selected = with_prerequisites([item for item in checks if item in items])
+    requested = with_prerequisites([item for item in checks if item in items])
+    selected = requested
     if limit := config.getoption("seconds"):
         selected = with_prerequisites([item for item in checks if marked(item).get("mandatory")])
         for item in random.Random(SEED).sample(checks, len(checks)):
             extended = with_prerequisites([*selected, item])
             if sum(marked(each)["seconds"] for each in extended) <= limit:
                 selected = extended
+    report_left_out(item for item in requested if item not in selected)
     items[:] = [item for item in items if item not in checks] + selected
 
 
