@@ -37,7 +37,7 @@ settings `tuned` suit production.
 After the load, the script waits until flushes, compactions and automatic gc have finished. It requests no
 gc and no compaction. Clients are closed loops, so that latencies are those under
 full load. Short scans return 100 rows, and use fewer clients if more than 128 MiB of rows would be in flight.
-The load generator verifies every value that it reads. The paper's scan uses one node, and its client h2load
+The load generator verifies every value that it reads. The full scan uses one node, and its client h2load
 only counts bytes.
 
 Written bytes are write_bytes in /proc, which counts whole pages. CPU time is the user and system time of the
@@ -189,7 +189,7 @@ class Suite(Stage):
         return measured
 
     def full_scans(self, limit, cluster, turn, seconds):
-        """Measures the paper's scan: from the disk with a memory limit, and then from the page cache.
+        """Measures the full scan: from the disk with a memory limit, and then from the page cache.
 
         Nezha's gc sorts short values because of the limit, and others after a scan. The first scan therefore has
         a figure of its own.
@@ -449,9 +449,9 @@ def add_options(add, mode):
     add("--systems", default["systems"], "systems for puts, gets and scans", type=words)
     add("--sizes", default["sizes"], "their value sizes, or none", type=sizes)
     add("--etcd-sizes", default["etcd_sizes"], "value sizes for etcd's client, or none", type=sizes)
-    add("--scan-systems", default["scan_systems"], "systems for the paper's scan, or none", type=words)
-    add("--scan-sizes", "1KiB,16KiB,256KiB", "value sizes for the paper's scan", type=sizes)
-    add("--scan-volume", "960MiB", "bytes of values in the paper's scan", type=parse_size)
+    add("--scan-systems", default["scan_systems"], "systems for the full scan, or none", type=words)
+    add("--scan-sizes", "1KiB,16KiB,256KiB", "value sizes for the full scan", type=sizes)
+    add("--scan-volume", "960MiB", "bytes of values in the full scan", type=parse_size)
     add("--scan-memory-limit", "512MiB", "memory of its node, with the page cache", type=parse_size)
     add("--ycsb-systems", default["ycsb_systems"], "systems for YCSB Load and A-F, or none", type=words)
     add("--further-systems", default["further_systems"], "systems with one turn of puts, gets, scans and YCSB at --ycsb-size, or none", type=words)

@@ -1,4 +1,5 @@
-//! The leveled garbage collector of the paper "Nezha" (ICDE 2026), and all decisions about space.
+//! The leveled garbage collector of the paper "Nezha" (ICDE 2026), and all decisions about space. The four
+//! levels below are our own: the prototype of the paper has one sorted file.
 //!
 //! # The life of a value
 //!

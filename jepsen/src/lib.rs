@@ -1,5 +1,5 @@
 //! Fault harness: injects faults into real clusters of `kvd`, records the responses to clients, and checks
-//! them. Never links the node.
+//! them. The method is that of [Jepsen](https://jepsen.io). This crate never links the node.
 #![forbid(unsafe_code)]
 
 pub mod cluster;

@@ -3,6 +3,8 @@
 //!
 //! Services, network, Raft, log writer, group commit and caches are those of Nezha. Only the [`Engine`]
 //! differs, and the length of the values that are stored in it.
+//!
+//! The systems and their names are those of the paper "Nezha" (ICDE 2026), but the implementations are ours.
 #![forbid(unsafe_code)]
 
 mod classic;
@@ -34,9 +36,9 @@ pub enum Storage {
     Original,
     /// The same, with a WAL that is synced for each batch.
     OriginalSynced,
-    /// The same without a WAL.
+    /// The same without a WAL, after PASV (FAST 2022).
     Pasv,
-    /// Values in blob files of RocksDB; the WAL is written but not synced.
+    /// A distributed WiscKey (FAST 2016): values in blob files of RocksDB. The WAL is written but not synced.
     Dwisckey,
     /// Nezha without gc.
     NezhaNogc,

@@ -83,7 +83,7 @@ pub(super) fn classic(settings: Settings, blobs: bool, cache_bytes: u64) -> Opti
     options
 }
 
-/// The paper's system separates all values; Nezha keeps very short ones in the index.
+/// The prototype separates all values; Nezha keeps very short ones in the index.
 fn shortest_blob(settings: Settings) -> u64 {
     match settings {
         Settings::Paper => u64::from(StoreOptions::default().inline_value_max) + 1,

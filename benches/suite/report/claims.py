@@ -3,7 +3,8 @@
 from report.figures import Table, of, text_of
 from units import KIB, size_name
 
-# Operation, system, compared system, and ratio of their throughput, averaged over values of 1 KB to 256 KB.
+# Operation, system, compared system, and ratio of their throughput. The three ratios of nezha over original are
+# averages over values of 1 KB to 256 KB. The others come from the authors' notes, which name no sizes.
 PAPER = [
     ("put", "nezha", "original", 5.602),
     ("put", "nezha-nogc", "original", 5.647),
@@ -21,8 +22,8 @@ def under(system, settings):
 
 # Settings of the system and of the compared system, by the name of the combination.
 SETTINGS = {
-    "both as in the paper": ("paper", "paper"),
-    "tuned over as in the paper": ("tuned", "paper"),
+    "both untuned": ("paper", "paper"),
+    "tuned over untuned": ("tuned", "paper"),
     "both tuned": ("tuned", "tuned"),
 }
 # The three results of the paper's abstract, by operation.
@@ -79,7 +80,7 @@ def of_the_paper(figures):
         rows.append([title, f"{MAIN_RESULTS['scan']:.3f}", *map(text_of, first_scans), sizes])
     note = (
         "Geometric means over the value sizes, with the extremes of single repetitions "
-        "in brackets. The paper loads 100 GB. Its prototype never syncs, reads without consensus, and ran on other "
+        "in brackets. The paper loads 100 GB. Its prototype did not sync, read without consensus, and ran on other "
         "machines. Here, all systems sync and serve linearizable reads."
     )
     columns = ["what", "the paper", *SETTINGS, "value sizes"]

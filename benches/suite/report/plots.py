@@ -55,14 +55,14 @@ def draw_all(figures, directory):
 
 
 def style(system):
-    """Returns colour and marker of the engine, with dashed lines for the paper's settings."""
+    """Returns colour and marker of the engine, with dashed lines for the untuned settings."""
     name, _, settings = system.partition(":")
     colour, marker = STYLES.get(name, OTHER)
     return {"color": colour, "marker": marker, "linestyle": "--" if settings == "paper" else "-"}
 
 
 def bar_style(system):
-    """Returns the colour of the engine, hatched for the paper's settings. A ratio has the style of its divisor."""
+    """Returns the colour of the engine, hatched for the untuned settings. A ratio has the style of its divisor."""
     hatch = "////" if system.endswith(":paper") else ""
     return {"color": style(system)["color"], "hatch": hatch, "edgecolor": "white"}
 

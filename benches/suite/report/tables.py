@@ -109,7 +109,7 @@ def full_scans(figures, op):
         return "-" if mb is None else f"{number(mb)} ({number(seconds)} s, {number(read)})"
 
     note = (
-        "The paper's scan: one client (h2load) reads all keys of one node. Medians. In brackets: "
+        "The full scan: one client (h2load) reads all keys of one node. Medians. In brackets: "
         "server CPU time per GB, and bytes read from the disk per byte of values."
     )
     return by_system(figures, f"{FULL_SCANS[op]}, MB/s", note, cell, "scan")

@@ -1,5 +1,7 @@
 //! Load generator that runs YCSB's core workloads, and a probe of the raw disk.
 //!
+//! Source: Cooper et al., "Benchmarking Cloud Serving Systems with YCSB" (SoCC 2010).
+//!
 //! `kvctl bench` parses [`BenchArgs`] and calls [`run`]. The program `ycsb` adds a [`Driver`] for etcd and
 //! calls [`Benchmark::run`]. It is a crate of its own, because etcd's client needs protoc.
 //!

@@ -1,8 +1,8 @@
 //! The policy of space: [`decide`] takes the [`State`] of a member, and returns all [`Decisions`].
 //!
 //! **A write is refused for space only if a disk that a majority needs is short, and nothing can be freed in
-//! time (I18).** The limit on space amplification is only the target of gc. The policy may slow writers to
-//! the pace of a working gc, and refuses no write.
+//! time (I18).** The server's `WriteController` refuses such a write. This policy only slows writers to the
+//! pace of a working gc: the limit on space amplification is just its target.
 //!
 //! If a disk becomes short, space is taken in this order:
 //!

@@ -11,9 +11,8 @@
 //! 24  level u8, then 3 reserved bytes
 //! 28  CRC-32 of bytes 0..28
 //!
-//! value records as in the log (nezha_vlog::format), without gaps, in strictly ascending key order; in level
-//!     3, in the
-//! order of the history
+//! value records as in the log (nezha_vlog::format), without gaps, in strictly ascending key order;
+//!     in level 3, in the order of the history
 //!
 //! block index, at trailer.block_index_offset
 //!  0  first key: length u32, bytes

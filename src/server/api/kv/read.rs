@@ -1,4 +1,4 @@
-//! Gets of one key.
+//! Gets of one key: a lookup in the index, and then one read of the value at the location that it returns.
 
 use std::sync::Arc;
 
