@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use nezha_client::{ConnectorOptions, Dialer, TlsError};
+use nezha_client::{CertificateFiles, ConnectorOptions, Dialer, TlsError};
 
 /// Options of the connections to the servers.
 #[derive(Debug, Args)]
@@ -43,7 +43,7 @@ impl TlsArgs {
     pub fn dialer(&self) -> Result<Dialer, TlsError> {
         Dialer::with_tls_options(ConnectorOptions {
             trusted_ca_file: self.cacert.clone(),
-            client_cert: self.cert.clone().zip(self.key.clone()),
+            client_cert: CertificateFiles::from_options(self.cert.clone(), self.key.clone()),
             insecure_skip_verify: self.insecure_skip_tls_verify,
             ..ConnectorOptions::default()
         })

@@ -25,8 +25,10 @@ pub struct Writer<'a> {
     layout: Layout,
     keys: Tree,
     leases: Tree,
-    /// Revision of the last change, and its position within this revision.
-    last: (i64, i64),
+    /// Revision of the last change.
+    last_revision: i64,
+    /// Position of the last change within its revision.
+    last_position: i64,
 }
 
 /// The file and its hash. A measurement has none.
@@ -74,7 +76,8 @@ impl<'a> Writer<'a> {
             layout,
             keys: Tree::default(),
             leases: Tree::default(),
-            last: (0, 0),
+            last_revision: 0,
+            last_position: 0,
         })
     }
 
@@ -102,12 +105,17 @@ impl<'a> Writer<'a> {
     }
 
     fn next_key(&mut self, revision: i64, is_tombstone: bool) -> io::Result<Vec<u8>> {
-        let (last, position) = self.last;
+        let last = self.last_revision;
         if revision < last {
             return Err(io::Error::other(format!("revision {revision} follows {last}")));
         }
-        self.last = (revision, if revision == last { position + 1 } else { 0 });
-        Ok(revision_key(revision, self.last.1, is_tombstone))
+        self.last_revision = revision;
+        self.last_position = if revision == last {
+            self.last_position + 1
+        } else {
+            0
+        };
+        Ok(revision_key(revision, self.last_position, is_tombstone))
     }
 
     /// Adds a lease. The ids must ascend as unsigned numbers.
@@ -120,7 +128,7 @@ impl<'a> Writer<'a> {
     pub fn finish(mut self, revision: i64, auth: &Auth) -> io::Result<Layout> {
         // `snapshot status` and `--bump-revision` take the revision from the last row. No watch selects the
         // empty key.
-        if self.last.0.max(1) != revision {
+        if self.last_revision.max(1) != revision {
             self.delete(Bytes::new(), revision)?;
         }
         let compacted = COMPACTED_KEYS.map(|key| Element::new(key, revision_key(revision, 0, false)));

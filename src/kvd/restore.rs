@@ -152,7 +152,8 @@ impl<'a> BackupReader<'a> {
             return Err(self.corrupt(format!("it restores {found:?}, but the cluster had {end:?}")));
         }
         self.read_bytes += self.files[0].bytes;
-        (self.files, self.offset) = (&self.files[1..], 0);
+        self.files = &self.files[1..];
+        self.offset = 0;
         Ok(())
     }
 

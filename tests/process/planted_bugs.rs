@@ -121,7 +121,8 @@ fn follower_reuses_read_index_is_caught_by_a_slow_disk() {
 
 fn plant(bug: &str, mut cluster: Cluster) -> Cluster {
     for node in &mut cluster.nodes {
-        (node.program, node.env) = (planted_kvd(), with_bug(bug));
+        node.program = planted_kvd();
+        node.env = with_bug(bug);
     }
     cluster
 }

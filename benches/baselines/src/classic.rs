@@ -418,7 +418,8 @@ fn malformed(dir: &Path, error: Malformed) -> IndexError {
 }
 
 fn failure(op: &'static str, dir: &Path, error: &rocksdb::Error) -> IndexError {
-    let (dir, detail) = (dir.to_path_buf(), error.to_string());
+    let dir = dir.to_path_buf();
+    let detail = error.to_string();
     match error.kind() {
         ErrorKind::Corruption => IndexError::Corruption {
             file: dir,

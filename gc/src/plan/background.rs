@@ -150,7 +150,8 @@ fn best_merge<'a>(
                 widths += input.width();
                 let fan_in = widths as f64 / (end - start) as f64;
                 if fan_in > best_fan_in {
-                    (best, best_fan_in) = (Some(job.clone()), fan_in);
+                    best = Some(job.clone());
+                    best_fan_in = fan_in;
                 }
             }
         }

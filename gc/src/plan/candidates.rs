@@ -246,7 +246,8 @@ impl<'k, 'a> Candidates<'k, 'a> {
             if l2.ineligible > 0 || !(is_small_job || copy_bytes <= self.copy_bytes_max) {
                 continue;
             }
-            (groups, l1_bytes) = (Some(union), all_l1_bytes);
+            groups = Some(union);
+            l1_bytes = all_l1_bytes;
             taken.push(segment);
         }
         let groups = groups?;

@@ -50,7 +50,10 @@ impl<'a> Levels<'a> {
         // A segment without live bytes can still exist because a reader pins it. It covers no keys any more.
         let mut live: Vec<&SegmentStat> = stats.iter().filter(|stat| stat.live_bytes > 0).collect();
         live.sort_by_key(|stat| stat.id);
-        let (mut l0, mut l1, mut l2, mut l3) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let mut l0 = Vec::new();
+        let mut l1 = Vec::new();
+        let mut l2 = Vec::new();
+        let mut l3 = Vec::new();
         for stat in live {
             match (stat.level, &stat.keys) {
                 (LEVEL_LOG, None) => l0.push(stat),
@@ -166,7 +169,8 @@ impl<'a> Levels<'a> {
                         .get(split - candidates.start)
                         .map(|(_, key)| (*key).clone()),
                 );
-                (from, at) = (split, split + 1);
+                from = split;
+                at = split + 1;
                 continue;
             }
             if live >= target / 2 && live > 0 {

@@ -176,7 +176,8 @@ fn background_jobs_yield_to_heavy_writes() {
     ] {
         state.now += Duration::from_secs(seconds);
         state.written_bytes += seconds * mib_per_second * MIB;
-        (state.worker.running, state.worker.has_waiting_work) = (running, has_waiting_work);
+        state.worker.running = running;
+        state.worker.has_waiting_work = has_waiting_work;
         decisions = decide(&settings, state.clone(), &decisions);
         assert_eq!(
             (decisions.job.is_some(), decisions.pause_ratio.round()),

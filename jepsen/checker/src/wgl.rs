@@ -257,13 +257,15 @@ impl<'a, M: Model> Searcher<'a, M> {
                             turn,
                             free,
                         });
-                        (turn, node) = (Turn::Sure, self.list.first());
+                        turn = Turn::Sure;
+                        node = self.list.first();
                     }
                     None => node = self.list.next[node],
                 },
                 // No later operation may take effect before this response.
                 ListEntry::Return | ListEntry::Edge if turn == Turn::Sure => {
-                    (turn, node) = (Turn::Unsure, self.list.first());
+                    turn = Turn::Unsure;
+                    node = self.list.first();
                 }
                 ListEntry::Return | ListEntry::Edge => loop {
                     let Some(choice) = choices.pop() else {

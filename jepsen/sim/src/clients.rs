@@ -94,7 +94,8 @@ impl Clients {
             )));
         }
         if let Some(backups) = self.backups {
-            let (names, signals) = (names.clone(), self.signals.clone());
+            let names = names.clone();
+            let signals = self.signals.clone();
             checks.push(tokio::spawn(async move {
                 let chains = backup::copy(&names, !self.seed, self.slowdown, &signals.stop).await;
                 *backups.lock() = chains;

@@ -363,7 +363,8 @@ impl Runner<'_> {
         let Some(leader) = self.leader().filter(|_| self.members().count() >= 3) else {
             return false;
         };
-        let (target, duration) = (Target::Member(leader), Duration::from_secs(3600));
+        let target = Target::Member(leader);
+        let duration = Duration::from_secs(3600);
         let fault = match self.rng.random_range(0..8) {
             0 => Fault::Crash {
                 target,

@@ -32,10 +32,8 @@ pub fn draw(seed: u64, members: usize, duration: Duration) -> Vec<PlannedFault> 
     }];
     // A new leader gives all leases their whole TTL, which would hide slow renewals. So the first one stays
     // for longer than that.
-    let (mut at, last) = (
-        TTL + Duration::from_secs(2),
-        duration.saturating_sub(LAST_FAULT_MARGIN),
-    );
+    let mut at = TTL + Duration::from_secs(2);
+    let last = duration.saturating_sub(LAST_FAULT_MARGIN);
     while at + Duration::from_secs(2) < last {
         let target = Target::Member(rng.random_range(0..members));
         let fault = match rng.random_range(0..3) {

@@ -47,7 +47,8 @@ impl Runner<'_> {
         if self.conditions.is_quick() {
             return;
         }
-        let (first, end) = (self.term(), self.sim.elapsed() + CALM);
+        let first = self.term();
+        let end = self.sim.elapsed() + CALM;
         while self.sim.elapsed() < end {
             if !self.step() {
                 return;
@@ -58,7 +59,8 @@ impl Runner<'_> {
         } else {
             TRANSFERS_MAX
         };
-        let (last, limit) = (self.term(), first + transfers);
+        let last = self.term();
+        let limit = first + transfers;
         if last > limit {
             self.violated(format!(
                 "R28: the term rose from {first} to {last} in {CALM:?} {phase}, limit {limit}"

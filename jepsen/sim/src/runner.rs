@@ -386,7 +386,8 @@ impl<'a> Runner<'a> {
     }
 
     pub(crate) fn play(&mut self, options: &RunOptions, plan: &[PlannedFault]) {
-        let (begun, slowdown) = (self.sim.elapsed(), self.conditions.slowdown());
+        let begun = self.sim.elapsed();
+        let slowdown = self.conditions.slowdown();
         let mut next = plan.iter().enumerate().peekable();
         while self.sim.elapsed() < begun + options.duration * slowdown {
             while let Some((number, planned)) =

@@ -57,7 +57,8 @@ pub fn measure(seed: u64) -> Result<Vec<WriteCost>> {
     let builder = builder.rng_seed(seed).tcp_capacity(1 << 16);
     let builder = builder.simulation_duration(Duration::from_secs(100));
     let mut sim = builder.max_message_latency(Duration::from_millis(1)).build();
-    let (load, mut hosts) = (Arc::new(Load::default()), Vec::new());
+    let load = Arc::new(Load::default());
+    let mut hosts = Vec::new();
     for (name, seed) in NAMES.into_iter().zip(seed..) {
         let bootstrap = Bootstrap::Initial(NAMES.map(String::from).into());
         let options = HostOptions {
@@ -65,10 +66,12 @@ pub fn measure(seed: u64) -> Result<Vec<WriteCost>> {
             is_history_off: true,
             ..HostOptions::default()
         };
-        let (host, load) = (Host::new(name, bootstrap, options, seed), load.clone());
+        let host = Host::new(name, bootstrap, options, seed);
+        let load = load.clone();
         hosts.push(host.clone());
         sim.host(name, move || {
-            let (host, load) = (host.clone(), load.clone());
+            let host = host.clone();
+            let load = load.clone();
             async move {
                 for number in 0..WRITERS[2] {
                     tokio::spawn(write(host.clone(), load.clone(), number));

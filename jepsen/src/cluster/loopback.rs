@@ -228,7 +228,8 @@ impl Cluster {
     /// Transfers leadership from `asked` to `to`. Retries, because a voter that lacks an entry rejects
     /// leadership.
     pub async fn transfer_leader(&self, asked: usize, to: usize) {
-        let (conn, name) = (self.nodes[asked].conn(), &self.nodes[to].name);
+        let conn = self.nodes[asked].conn();
+        let name = &self.nodes[to].name;
         let leader_id = retry("a leadership transfer", || conn.transfer_leader(name)).await;
         let header = self.status(to).await.header.expect("every response has a header");
         assert_eq!(leader_id, header.node_id, "the response contains the new leader");
@@ -262,7 +263,8 @@ impl Cluster {
                 if status.ready && status.applied_index >= goal {
                     Ok(())
                 } else {
-                    let (name, applied) = (&self.nodes[i].name, status.applied_index);
+                    let name = &self.nodes[i].name;
+                    let applied = status.applied_index;
                     Err(format!(
                         "{name}: applied {applied} of {goal}, ready: {}",
                         status.ready

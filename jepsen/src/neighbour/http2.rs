@@ -271,7 +271,9 @@ impl Http2Connection {
         let mut data_bytes = 0;
         while let Some(mut header) = self.input.get(..FRAME_HEADER_BYTES) {
             let len = header.get_uint(3) as usize;
-            let (kind, flags, id) = (header.get_u8(), header.get_u8(), header.get_u32());
+            let kind = header.get_u8();
+            let flags = header.get_u8();
+            let id = header.get_u32();
             if self.input.len() < FRAME_HEADER_BYTES + len {
                 break;
             }
@@ -287,7 +289,8 @@ impl Http2Connection {
                 WINDOW_UPDATE if id == 0 => self.window += i64::from(payload.get_u32()),
                 WINDOW_UPDATE => self.widen(id, payload.get_u32().into()),
                 GOAWAY => {
-                    let (_last_id, code) = (payload.get_u32(), payload.get_u32());
+                    let _last_id = payload.get_u32();
+                    let code = payload.get_u32();
                     let reason = String::from_utf8_lossy(&payload);
                     return Err(io::Error::other(format!("GOAWAY with code {code}: {reason}")));
                 }
@@ -305,7 +308,8 @@ impl Http2Connection {
 
     fn apply_settings(&mut self, mut settings: &[u8]) {
         while settings.has_remaining() {
-            let (name, value) = (settings.get_u16(), i64::from(settings.get_u32()));
+            let name = settings.get_u16();
+            let value = i64::from(settings.get_u32());
             if name == MAX_CONCURRENT_STREAMS {
                 self.calls_max = value as usize;
             } else if name == INITIAL_WINDOW_SIZE {

@@ -178,7 +178,8 @@ impl Attacker {
             connection.delay_pongs(self.attack.pong_delay);
             grow_window(&mut connection).await?;
         }
-        let (path, is_grpc) = (self.attack.http_path(), self.attack.protocol == Protocol::Grpc);
+        let path = self.attack.http_path();
+        let is_grpc = self.attack.protocol == Protocol::Grpc;
         let is_endless = is_grpc && self.attack.request.is_stream();
         let ends = !is_endless && !way.is_stalled();
         // The open calls, with the data that they send in later ticks.
@@ -230,7 +231,8 @@ impl Attacker {
         let mut stream = TcpStream::connect(&self.address).await?;
         stream.set_nodelay(true)?;
         let (number, Body { announced, data }) = self.next_call();
-        let (path, way) = (self.attack.http_path(), self.attack.way);
+        let path = self.attack.http_path();
+        let way = self.attack.way;
         let head = format!("POST {path} HTTP/1.1\r\nHost: kvd\r\nContent-Length: {announced}\r\n\r\n");
         stream.write_all(head.as_bytes()).await?;
         let is_slow = way == Way::SingleBytes;

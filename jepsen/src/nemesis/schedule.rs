@@ -215,7 +215,8 @@ impl Schedule {
                 ..fault.clone()
             })
         };
-        let (seed, faults) = (self.seed, self.faults.iter().filter_map(shift).collect());
+        let seed = self.seed;
+        let faults = self.faults.iter().filter_map(shift).collect();
         Schedule { seed, faults }
     }
 }

@@ -149,7 +149,9 @@ fn schedule(run: &Run<'_>) -> String {
         let lasted = fault.ended.map_or(String::new(), |ended| {
             format!(" for {:.3} s", seconds(ended.saturating_sub(fault.began)))
         });
-        let (kind, detail, members) = (&fault.kind, &fault.detail, fault.members.join(" "));
+        let kind = &fault.kind;
+        let detail = &fault.detail;
+        let members = fault.members.join(" ");
         format!(
             "{:.6} s{lasted}: {kind} {members}: {detail}\n",
             seconds(fault.began)

@@ -168,7 +168,8 @@ impl Session<'_> {
     }
 
     fn outage(&self) -> Value {
-        let (history, now) = (self.recorder.history(), self.recorder.now());
+        let history = self.recorder.history();
+        let now = self.recorder.now();
         let prefixes = (0..PROBES).map(|number| format!("probe/{}.", probe_label(self.checks, number)));
         let longest = prefixes
             .map(|prefix| longest_gap(&history, &prefix, self.marked, now))

@@ -69,7 +69,8 @@ impl Backup {
     /// the clients.
     pub fn start(cluster: &IsolatedCluster, target: &Path, seed: u64) -> Result<Backup> {
         let source = cluster.spec().clone();
-        let (kvctl, log) = (source.kvd.with_file_name("kvctl"), source.dir.join("backup.log"));
+        let kvctl = source.kvd.with_file_name("kvctl");
+        let log = source.dir.join("backup.log");
         let endpoints = format!("--endpoints={}", cluster.endpoints().join(","));
         // The short interval lets faults interrupt snapshots too.
         let args = [
@@ -198,7 +199,8 @@ fn jump_clocks(
     stop: &mpsc::Receiver<()>,
     list: impl Fn() -> Result<Vec<Span>>,
 ) -> Result<Seen> {
-    let (mut rng, mut seen) = (StdRng::seed_from_u64(seed), Seen::new());
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut seen = Seen::new();
     let mut listed_at = Instant::now();
     while stop.recv_timeout(JUMP_INTERVAL) == Err(RecvTimeoutError::Timeout) {
         let started = Instant::now();

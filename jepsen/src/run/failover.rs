@@ -45,7 +45,9 @@ pub fn describe(failovers: &[Failover]) -> Vec<String> {
     let line = |(kind, mut times): (&str, Vec<u64>)| {
         times.sort_unstable();
         let at = |percent| percentile(&times, percent).unwrap_or_default() as f64 / 1e9;
-        let (median, p99, count) = (at(50.0), at(99.0), times.len());
+        let median = at(50.0);
+        let p99 = at(99.0);
+        let count = times.len();
         format!(
             "after {kind} of the leader: first write in {median:.2} s (median), {p99:.2} s (p99), \
              {count} faults"

@@ -46,7 +46,8 @@ impl Console {
         if self.quiet || !self.terminal {
             return StatusLine { stop, thread: None };
         }
-        let (console, stopped) = (self.clone(), stop.clone());
+        let console = self.clone();
+        let stopped = stop.clone();
         let thread = std::thread::spawn(move || {
             let mut before = 0;
             while !stopped.load(Ordering::Relaxed) {

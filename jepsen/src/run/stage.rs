@@ -71,7 +71,8 @@ pub fn play(
     api: ApiClient,
     asking: &ApiClient,
 ) -> Result<(LocalCluster, PhaseResults)> {
-    let (recorder, console) = (&context.recorder, &context.console);
+    let recorder = &context.recorder;
+    let console = &context.console;
     let mut results = PhaseResults {
         members: cluster.names(),
         versions: vec![version_of(runtime, &cluster.endpoints()[0])],
@@ -93,7 +94,8 @@ pub fn play(
     let watchers = Watchers::start(runtime, &plan, context.options.watchers.into(), recorder)?;
     let progress = console.progress(recorder.clone());
     let say = {
-        let (recorder, console) = (recorder.clone(), console.clone());
+        let recorder = recorder.clone();
+        let console = console.clone();
         move |text: &str| console.say(&format!("{:7.2} s  {text}", recorder.now() as f64 / 1e9))
     };
     let mut nemesis = Executor::new(cluster, api, recorder.clone(), context.seed, say);
@@ -148,7 +150,8 @@ fn record_recovery(converged: &Converged, console: &Console, results: &mut Phase
     let text = |time: Option<Duration>| {
         time.map_or("never".to_owned(), |time| format!("{:.1} s", time.as_secs_f64()))
     };
-    let (leader, serving) = (text(converged.leader), text(converged.serving));
+    let leader = text(converged.leader);
+    let serving = text(converged.serving);
     results.converged = format!(
         "recovery after the repair: leader elected after {leader}, all members serving after {serving}"
     );
@@ -198,7 +201,8 @@ fn run_upgrade(
     duration: Duration,
 ) -> Result<()> {
     let members = nemesis.members().to_vec();
-    let (length, never) = (duration / (members.len() as u32 + 1), AtomicBool::new(false));
+    let length = duration / (members.len() as u32 + 1);
+    let never = AtomicBool::new(false);
     for (part, member) in (0..).zip(members) {
         nemesis.cluster().upgrade(member)?;
         nemesis.run(&schedule.part(length * part, length), length, &never);

@@ -48,7 +48,8 @@ impl Lease {
 
     /// Runs and records a step on a key with the lease `id`, which is granted for `ttl` seconds.
     async fn step(&self, client: &mut Client, key: &str, id: i64, ttl: i64, step: LeaseStep) -> Outcome {
-        let (key, shortest_ms) = (key.to_owned(), self.shortest_ms);
+        let key = key.to_owned();
+        let shortest_ms = self.shortest_ms;
         let call = Call::Lease {
             key: key.clone(),
             step,

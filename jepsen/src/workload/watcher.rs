@@ -143,7 +143,8 @@ impl Watcher {
             };
             if self.rng.random() {
                 let (name, member) = &self.members[self.rng.random_range(0..self.members.len())];
-                (record.endpoint, client) = (name.clone(), member);
+                record.endpoint = name.clone();
+                client = member;
             }
         }
         record.invoked = self.recorder.now();

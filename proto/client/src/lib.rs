@@ -66,7 +66,7 @@ pub use login::Credentials;
 #[doc(no_inline)]
 pub use nezha_api::v1::Consistency;
 pub use nezha_api::{errors, etcd, prefix_range, v1};
-pub use nezha_transport::{ConnectorOptions, Dialer, TlsConnector, TlsError};
+pub use nezha_transport::{CertificateFiles, ConnectorOptions, Dialer, TlsConnector, TlsError};
 pub use options::ClientOptions;
 
 use member_call::Addressee;

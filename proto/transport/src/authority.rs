@@ -3,7 +3,7 @@
 use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use rcgen::{
@@ -12,9 +12,9 @@ use rcgen::{
 };
 use rustls::pki_types::ServerName;
 
-use crate::TlsError;
 use crate::diagnosis::parse;
 use crate::files::{self, unusable};
+use crate::{CertificateFiles, TlsError};
 
 /// Default validity of CAs and certificates.
 const VALIDITY: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -38,14 +38,11 @@ pub struct IssuedCertificate {
 
 impl IssuedCertificate {
     /// Writes `DIR/NAME.pem` and `DIR/NAME-key.pem`, and returns their paths. Replaces each file atomically.
-    pub fn write(&self, dir: &Path, name: &str) -> Result<(PathBuf, PathBuf), TlsError> {
-        let (cert, key) = (
-            dir.join(format!("{name}.pem")),
-            dir.join(format!("{name}-key.pem")),
-        );
-        replace(&cert, &self.cert)?;
-        replace(&key, &self.key)?;
-        Ok((cert, key))
+    pub fn write(&self, dir: &Path, name: &str) -> Result<CertificateFiles, TlsError> {
+        let files = CertificateFiles::in_dir(dir, name);
+        replace(&files.cert, &self.cert)?;
+        replace(&files.key, &self.key)?;
+        Ok(files)
     }
 }
 
@@ -136,7 +133,7 @@ impl Authority {
     /// Errors: one file is missing or invalid; the CA expires before `needed_until`.
     pub fn open(dir: &Path, needed_until: SystemTime) -> Result<Self, TlsError> {
         const NEW_CA: &str = "create a new CA in another --dir (docs/operating/security.md)";
-        let (cert, key) = (dir.join("ca.pem"), dir.join("ca-key.pem"));
+        let CertificateFiles { cert, key } = CertificateFiles::in_dir(dir, "ca");
         if !cert.exists() && !key.exists() {
             // Revocation lists refer to a CA by name, so its successor needs another one.
             let seconds = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::{Authority, ConnectorOptions, TlsError};
+use crate::{Authority, CertificateFiles, ConnectorOptions, TlsError};
 
 /// Common name in the certificates of all members. A peer port that allows only this name rejects clients of
 /// the same CA, and accepts members that are added later.
@@ -44,7 +44,7 @@ impl ClusterCertificates {
     /// ports accept only connections with a certificate of this CA.
     pub fn node_options(&self, name: &str, host: &str) -> Result<Vec<String>, TlsError> {
         let file = format!("{name}-{host}");
-        let (cert, key) = self
+        let CertificateFiles { cert, key } = self
             .ca
             .issue(MEMBER_NAME, &[host, "localhost"])?
             .write(&self.dir, &file)?;
@@ -55,7 +55,7 @@ impl ClusterCertificates {
     pub fn client_options(&self) -> ConnectorOptions {
         ConnectorOptions {
             trusted_ca_file: Some(self.dir.join("ca.pem")),
-            client_cert: Some((self.dir.join("client.pem"), self.dir.join("client-key.pem"))),
+            client_cert: Some(CertificateFiles::in_dir(&self.dir, "client")),
             ..ConnectorOptions::default()
         }
     }

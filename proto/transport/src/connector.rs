@@ -1,6 +1,6 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
 use parking_lot::Mutex;
@@ -17,13 +17,40 @@ use crate::error::explain;
 use crate::trusted_certificates::{Presenter, TrustedCertificates, verify_signatures_with_inner};
 use crate::{AllowedNames, Http2Stream, REJECTION_GRACE, TlsAcceptor, TlsError, files, provider};
 
+/// The paths of a certificate and of its private key, both PEM.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CertificateFiles {
+    /// The certificate, followed by those of its intermediate CAs.
+    pub cert: PathBuf,
+    /// The private key, unencrypted.
+    pub key: PathBuf,
+}
+
+impl CertificateFiles {
+    /// Returns `DIR/NAME.pem` and `DIR/NAME-key.pem`, the names that `kvd certs` uses.
+    pub fn in_dir(dir: &Path, name: &str) -> Self {
+        Self {
+            cert: dir.join(format!("{name}.pem")),
+            key: dir.join(format!("{name}-key.pem")),
+        }
+    }
+
+    /// Combines two optional settings; `None` unless both are set.
+    pub fn from_options(cert: Option<PathBuf>, key: Option<PathBuf>) -> Option<Self> {
+        Some(Self {
+            cert: cert?,
+            key: key?,
+        })
+    }
+}
+
 /// Files and checks of a client.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ConnectorOptions {
     /// CAs of server certificates, PEM. `None`: those that the operating system trusts.
     pub trusted_ca_file: Option<PathBuf>,
-    /// Client certificate and its private key, PEM.
-    pub client_cert: Option<(PathBuf, PathBuf)>,
+    /// The certificate with which the client identifies itself.
+    pub client_cert: Option<CertificateFiles>,
     /// Revocation lists for server certificates, PEM or DER.
     pub crl_file: Option<PathBuf>,
     /// Allowed names of server certificates, in addition to the check of the server's own name.
@@ -46,7 +73,7 @@ struct LoadedConfig {
 impl ConnectorOptions {
     /// Reads the files, and returns a hash of their contents.
     fn files_hash(&self) -> Result<u64, TlsError> {
-        let own = self.client_cert.iter().flat_map(|(cert, key)| [cert, key]);
+        let own = self.client_cert.iter().flat_map(|own| [&own.cert, &own.key]);
         let trusted = self.trusted_ca_file.iter().chain(&self.crl_file);
         let mut hasher = DefaultHasher::new();
         for file in trusted.filter(|_| !self.insecure_skip_verify).chain(own) {
@@ -84,7 +111,7 @@ impl ConnectorOptions {
         };
         let mut rejection_cause = None;
         let mut config = match &self.client_cert {
-            Some((cert, key)) => {
+            Some(CertificateFiles { cert, key }) => {
                 let chain = files::own_certificates(cert, &files::read(cert)?)?;
                 let parsed: Vec<_> = chain.iter().map_while(parse).collect();
                 rejection_cause = unsupported_chain(&parsed, Presenter::Client)

@@ -28,7 +28,7 @@ pub use allowed_names::{AllowedNames, client_name};
 pub use authority::{Authority, IssuedCertificate, is_host, self_signed};
 pub use cipher_suites::CipherPolicy;
 pub use cluster::{ADMIN_NAME, ClusterCertificates, MEMBER_NAME, member_options};
-pub use connector::{ConnectorOptions, TlsConnector};
+pub use connector::{CertificateFiles, ConnectorOptions, TlsConnector};
 pub use dial::{Dial, Dialer, PeerWaits};
 pub use error::TlsError;
 pub use http2_stream::{ByteStream, Http2Stream};

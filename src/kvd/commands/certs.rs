@@ -7,7 +7,7 @@ use anyhow::Context;
 use clap::Args;
 use nezha_server::config::name_problem;
 use nezha_support::outln;
-use nezha_transport::{ADMIN_NAME, Authority, MEMBER_NAME, is_host, member_options};
+use nezha_transport::{ADMIN_NAME, Authority, CertificateFiles, MEMBER_NAME, is_host, member_options};
 
 /// Options of `kvd certs`.
 #[derive(Debug, Args)]
@@ -67,12 +67,12 @@ pub fn write_certificates(options: &CertsOptions) -> anyhow::Result<()> {
     for MemberHosts { name, hosts } in &options.members {
         let hosts: Vec<&str> = hosts.split(',').collect();
         let issued = authority.issue_until(MEMBER_NAME, &hosts, valid_until)?;
-        let (cert, key) = issued.write(&members, name)?;
+        let CertificateFiles { cert, key } = issued.write(&members, name)?;
         let files = member_options(&cert, &key, &ca).join(" ");
         outln!("Options of kvd for member {name}:\n  {files} --peer-cert-allowed-cn={MEMBER_NAME}");
     }
     for name in options.users.iter().map(String::as_str).chain([ADMIN_NAME]) {
-        let (cert, key) = authority
+        let CertificateFiles { cert, key } = authority
             .issue_until(name, &[], valid_until)?
             .write(&users, name)?;
         let (ca, cert, key) = (ca.display(), cert.display(), key.display());

@@ -8,7 +8,9 @@ use nezha_raft::{PeerIdentity, PeerServer, RaftHandle};
 use nezha_server::config::Config;
 use nezha_server::logging::audit::AuditLog;
 use nezha_server::membership::bootstrap::announce::Announcer;
-use nezha_server::membership::bootstrap::{self, BootstrapError, NewNode, PeerCaller, auto_join, etcd_calls};
+use nezha_server::membership::bootstrap::{
+    self, BootstrapError, Established, NewNode, PeerCaller, auto_join, etcd_calls,
+};
 use nezha_server::membership::cluster_size::ClusterSize;
 use nezha_server::tasks::Tasks;
 use nezha_server::tasks::gc::GcWorker;
@@ -54,8 +56,8 @@ impl Node {
         let (identity, others) = match &starting.dir.identity {
             Some(identity) => (identity.clone(), None),
             None => {
-                let (identity, others) = starting.create_member().await?;
-                (identity, Some(others))
+                let new = starting.create_member().await?;
+                (new.identity, Some(new.others))
             }
         };
         ports.addressee.get_or_init(|| identity.clone());
@@ -111,9 +113,8 @@ impl Starting {
         .await
     }
 
-    /// Forms or joins a cluster, and restores a backup if the options name one. Returns the identity of the
-    /// new member, and the other members.
-    async fn create_member(&self) -> Result<(Identity, Vec<String>), NodeError> {
+    /// Forms or joins a cluster, and restores a backup if the options name one.
+    async fn create_member(&self) -> Result<Established, NodeError> {
         let Self { config, caller, .. } = self;
         let data = &self.dir.data;
         systemd::report_waiting();
@@ -138,7 +139,7 @@ impl Starting {
                 .map_err(BootstrapError::from)?;
         }
         restore_backup(config, &self.parts, caller, data, &new.identity, &self.phase).await?;
-        Ok((new.identity, new.others))
+        Ok(new)
     }
 
     async fn open_store(&self) -> Result<(Arc<Store>, Writer), NodeError> {

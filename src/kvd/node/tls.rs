@@ -2,7 +2,8 @@
 
 use nezha_server::config::{Config, PortTls};
 use nezha_transport::{
-    AcceptorOptions, AllowedNames, ConnectorOptions, Dialer, TlsAcceptor, TlsConnector, TlsError, self_signed,
+    AcceptorOptions, AllowedNames, CertificateFiles, ConnectorOptions, Dialer, TlsAcceptor, TlsConnector,
+    TlsError, self_signed,
 };
 
 /// Returns the acceptor of a port with the address `advertised`; `None` without TLS.
@@ -29,7 +30,10 @@ pub fn peer_dialer(config: &Config, peer_port: Option<TlsAcceptor>) -> Result<Op
         },
         PortTls::Files(options) => ConnectorOptions {
             trusted_ca_file: options.trusted_ca_file.clone(),
-            client_cert: client_cert.or(Some((options.cert_file.clone(), options.key_file.clone()))),
+            client_cert: client_cert.or(Some(CertificateFiles {
+                cert: options.cert_file.clone(),
+                key: options.key_file.clone(),
+            })),
             crl_file: options.crl_file.clone(),
             allowed_names: options.allowed_names.clone(),
             insecure_skip_verify: false,

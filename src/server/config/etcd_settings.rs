@@ -1,8 +1,6 @@
 //! Settings that only the flags of etcd can change.
 
-use std::path::PathBuf;
-
-use nezha_transport::CipherPolicy;
+use nezha_transport::{CertificateFiles, CipherPolicy};
 
 /// Settings that kvd has no options for. The default is the behaviour under the name `kvd`.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -14,7 +12,7 @@ pub struct EtcdSettings {
     /// Allowed cipher suites and versions of TLS.
     pub ciphers: CipherPolicy,
     /// Certificate and key for connections to other members, instead of those of the peer port.
-    pub peer_client_cert: Option<(PathBuf, PathBuf)>,
+    pub peer_client_cert: Option<CertificateFiles>,
     /// Maximum number of concurrent calls per client connection.
     pub streams_max: Option<u32>,
 }

@@ -66,8 +66,22 @@ impl Backlog {
 pub struct AuditLog {
     lines: mpsc::Sender<(Class, String)>,
     backlog: Arc<Mutex<Backlog>>,
-    /// The start of the current window, and the bytes of each source in it.
-    window: Mutex<(Instant, BTreeMap<String, usize>)>,
+    window: Mutex<RateWindow>,
+}
+
+/// The current interval of the rate limit.
+struct RateWindow {
+    start: Instant,
+    bytes_by_source: BTreeMap<String, usize>,
+}
+
+impl RateWindow {
+    fn starting_now() -> Self {
+        Self {
+            start: Instant::now(),
+            bytes_by_source: BTreeMap::new(),
+        }
+    }
 }
 
 fn open(path: &Path) -> io::Result<File> {
@@ -112,7 +126,7 @@ impl AuditLog {
         Ok(Self {
             lines,
             backlog,
-            window: Mutex::new((Instant::now(), BTreeMap::new())),
+            window: Mutex::new(RateWindow::starting_now()),
         })
     }
 
@@ -137,10 +151,10 @@ impl AuditLog {
             return true;
         };
         let mut window = self.window.lock();
-        if window.0.elapsed() >= WINDOW {
-            *window = (Instant::now(), BTreeMap::new());
+        if window.start.elapsed() >= WINDOW {
+            *window = RateWindow::starting_now();
         }
-        let written = window.1.entry(source.clone()).or_default();
+        let written = window.bytes_by_source.entry(source.clone()).or_default();
         *written += bytes;
         *written < SOURCE_BYTES_MAX
     }

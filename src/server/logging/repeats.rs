@@ -67,7 +67,8 @@ impl Repeats {
                     let message = std::mem::take(&mut call_site.message);
                     suppressed.push((call_site.metadata.target(), more, message));
                 }
-                (call_site.events, call_site.events_max) = (0, 1);
+                call_site.events = 0;
+                call_site.events_max = 1;
                 !is_quiet
             });
         }

@@ -247,7 +247,8 @@ impl AdmittedBody {
     }
 
     fn open(&mut self, (permit, upload): Admission) {
-        (self.state, self.upload) = (BodyState::Open(self.message_bytes()), upload);
+        self.state = BodyState::Open(self.message_bytes());
+        self.upload = upload;
         self.unadmitted = None;
         let memory = permit.as_ref().map_or(0, Permit::bytes);
         if let Some(buffers) = &self.buffers {
@@ -342,9 +343,11 @@ impl AdmittedBody {
         if matches!(self.limit.kind, BodyKind::Unary | BodyKind::Stream) {
             self.account.add(Count::ReceivedBytes, bytes);
         }
-        (self.state, self.buffered_permit) = (BodyState::Open(left.saturating_sub(bytes)), None);
+        self.state = BodyState::Open(left.saturating_sub(bytes));
+        self.buffered_permit = None;
         if is_stream && bytes == left {
-            (self.state, self.upload) = (BodyState::Prefix, None);
+            self.state = BodyState::Prefix;
+            self.upload = None;
         }
         let part = self.buffered.split_to(bytes as usize);
         Ok(self.decode_cost.receive(part, left as usize))
@@ -420,7 +423,8 @@ impl AdmittedBody {
                         Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
                     },
                     end => {
-                        (self.upload, self.has_ended) = (None, true);
+                        self.upload = None;
+                        self.has_ended = true;
                         end.transpose()?;
                     }
                 },

@@ -82,7 +82,8 @@ pub fn max_min_share(mut held: Vec<u64>, mut budget: u64) -> u64 {
         if bytes > budget / shares {
             break;
         }
-        (budget, shares) = (budget - bytes, shares - 1);
+        budget -= bytes;
+        shares -= 1;
     }
     budget / shares
 }
@@ -243,8 +244,10 @@ fn select(mut candidates: Vec<Candidate>) -> Vec<(Arc<Connection>, Cause)> {
 /// The rounds of the current shortage.
 #[derive(Default)]
 pub struct ShortageRounds {
-    /// Times of the first and of the last round.
-    times: Option<(Instant, Instant)>,
+    /// Time of the first round.
+    first_at: Option<Instant>,
+    /// Time of the last round.
+    last_at: Option<Instant>,
     /// Time of the last round in which the queue moved.
     moved_at: Option<Instant>,
     progress: BTreeMap<ClientId, MessageProgress>,
@@ -252,7 +255,7 @@ pub struct ShortageRounds {
 
 impl ShortageRounds {
     pub fn is_due(&self, now: Instant) -> bool {
-        self.times.is_none_or(|(_, last)| now >= last + ROUND_INTERVAL)
+        self.last_at.is_none_or(|last| now >= last + ROUND_INTERVAL)
     }
 
     /// Runs a round, and returns the connections to cut off.
@@ -262,12 +265,12 @@ impl ShortageRounds {
         clients: Vec<Arc<Connection>>,
         shortage: &Shortage,
     ) -> Vec<(Arc<Connection>, Cause)> {
-        if self.times.is_some_and(|(_, last)| now >= last + SHORTAGE_GAP) {
+        if self.last_at.is_some_and(|last| now >= last + SHORTAGE_GAP) {
             *self = Self::default();
         }
         let mut previous = std::mem::take(&mut self.progress);
-        let (first, last) = self.times.unwrap_or((now, now));
-        self.times = Some((first, now));
+        let first = *self.first_at.get_or_insert(now);
+        let last = self.last_at.replace(now).unwrap_or(now);
         self.moved_at = shortage.is_moving.then_some(now).or(self.moved_at);
         let is_recent = |at: Option<Instant>| at.is_some_and(|at| now < at + shortage.admission_timeout);
         let any_claim = shortage.claim(&shortage.waiters);

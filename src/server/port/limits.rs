@@ -66,7 +66,7 @@ pub struct LimitsByPort {
 /// Returns the limits of the client port and of the peer port. The minimum shares of all client connections
 /// fit into `client_memory_bytes`.
 pub fn port_limits(files: FileBudget, client_memory_bytes: u64) -> LimitsByPort {
-    let (clients, members) = connections(files.connections);
+    let Connections { clients, members } = connections(files.connections);
     if clients < CLIENT_PORT.connections_max || members < PEER_PORT.connections_max {
         tracing::warn!(
             open_files = files.open_files,
@@ -86,12 +86,20 @@ pub fn port_limits(files: FileBudget, client_memory_bytes: u64) -> LimitsByPort 
     }
 }
 
-/// Returns the maximum numbers of client and member connections for `available` file descriptors.
-fn connections(available: u64) -> (usize, usize) {
+/// Maximum numbers of connections.
+#[derive(Debug, PartialEq, Eq)]
+struct Connections {
+    clients: usize,
+    members: usize,
+}
+
+/// Divides `available` file descriptors between the ports.
+fn connections(available: u64) -> Connections {
     let available = usize::try_from(available).unwrap_or(usize::MAX);
     // Members need only few connections, but without them there is no majority.
     let members = PEER_PORT.connections_max.min(available / 4);
-    (CLIENT_PORT.connections_max.min(available - members), members)
+    let clients = CLIENT_PORT.connections_max.min(available - members);
+    Connections { clients, members }
 }
 
 #[cfg(test)]
@@ -100,16 +108,18 @@ mod tests {
 
     #[test]
     fn connections_leave_descriptors_to_files() {
-        assert_eq!(connections(0), (0, 0));
-        assert_eq!(connections(128), (96, 32));
-        assert_eq!(connections(512), (384, 128));
-        assert_eq!(connections(3072), (2816, 256));
-        let all = (CLIENT_PORT.connections_max, PEER_PORT.connections_max);
+        for (available, clients, members) in [(0, 0, 0), (128, 96, 32), (512, 384, 128), (3072, 2816, 256)] {
+            assert_eq!(connections(available), Connections { clients, members });
+        }
+        let all = Connections {
+            clients: CLIENT_PORT.connections_max,
+            members: PEER_PORT.connections_max,
+        };
         assert_eq!(connections(FileBudget::new(20_000).connections), all);
         assert_eq!(connections(1 << 20), all);
         assert_eq!(connections(u64::MAX), all);
         for available in 0..10_000 {
-            let (clients, members) = connections(available);
+            let Connections { clients, members } = connections(available);
             assert!((clients + members) as u64 <= available, "{available}");
         }
     }

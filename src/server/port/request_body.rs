@@ -85,7 +85,10 @@ impl Input {
 
     /// Discards the rest of the body.
     fn fail(&mut self, error: Status) {
-        (self.stream, self.error, self.unread, self.counted) = (None, Some(error), VecDeque::new(), None);
+        self.stream = None;
+        self.error = Some(error);
+        self.unread = VecDeque::new();
+        self.counted = None;
     }
 
     fn append(&mut self, data: &[u8], account: &Account) -> Result<(), CallError> {
@@ -172,7 +175,9 @@ impl Drop for Drain {
 impl Drop for RequestBody {
     fn drop(&mut self) {
         let input = &mut *self.0.lock();
-        (input.stream, input.unread, input.counted) = (None, VecDeque::new(), None);
+        input.stream = None;
+        input.unread = VecDeque::new();
+        input.counted = None;
     }
 }
 

@@ -55,7 +55,8 @@ impl<S: AsyncWrite + Unpin> WriteBuffer<S> {
         while !this.unsent.is_empty() {
             ready!(this.poll_write_through(cx, &[]))?;
         }
-        (this.unsent, this.permit) = (BytesMut::new(), None);
+        this.unsent = BytesMut::new();
+        this.permit = None;
         Pin::new(&mut this.socket).poll_flush(cx)
     }
 }

@@ -92,8 +92,14 @@ type HashResult = Result<HashResponse, Option<Reason>>;
 /// The hashes of one range at one log index.
 struct Comparison {
     ours: HashResponse,
-    /// For this member and each other voter: whether it is a voter, and its hash.
-    members: Vec<(bool, Option<HashResponse>)>,
+    /// This member and each other voter.
+    members: Vec<MemberHash>,
+}
+
+struct MemberHash {
+    is_voter: bool,
+    /// `None` if the call has failed.
+    hash: Option<HashResponse>,
 }
 
 impl Comparison {
@@ -102,7 +108,10 @@ impl Comparison {
     fn new(is_voter: bool, results: &[HashResult]) -> Option<Self> {
         let members = results.iter().enumerate();
         let members = members
-            .map(|(at, hash)| (at > 0 || is_voter, hash.clone().ok()))
+            .map(|(at, hash)| MemberHash {
+                is_voter: at > 0 || is_voter,
+                hash: hash.clone().ok(),
+            })
             .collect();
         let comparison = Self {
             ours: results[0].clone().ok()?,
@@ -112,18 +121,23 @@ impl Comparison {
         (!is_too_early || comparison.majority().is_some()).then_some(comparison)
     }
 
+    fn voter_hashes(&self) -> impl Iterator<Item = Option<&HashResponse>> {
+        let voters = self.members.iter().filter(|member| member.is_voter);
+        voters.map(|voter| voter.hash.as_ref())
+    }
+
     fn majority(&self) -> Option<&Bytes> {
-        majority_hash(self.members.iter().map(|(voter, hash)| (*voter, hash.as_ref())))
+        majority_hash(self.voter_hashes())
     }
 
     fn has_all_voters(&self) -> bool {
-        self.members.iter().all(|(voter, hash)| !voter || hash.is_some())
+        self.voter_hashes().all(|hash| hash.is_some())
     }
 
     /// Returns the hashes that differ from ours; only those of the majority if there is one.
     fn opponents(&self) -> impl Iterator<Item = &HashResponse> {
         let majority = self.majority();
-        let hashes = self.members.iter().filter_map(|(_, hash)| hash.as_ref());
+        let hashes = self.members.iter().filter_map(|member| member.hash.as_ref());
         hashes.filter(move |other| {
             other.hash != self.ours.hash && majority.is_none_or(|hash| other.hash == hash)
         })
@@ -328,10 +342,13 @@ mod tests {
                 agreement: agreement.into(),
                 ..HashResponse::default()
             };
-            (!word.ends_with('l'), Some(hash).filter(|_| word != "-"))
+            MemberHash {
+                is_voter: !word.ends_with('l'),
+                hash: Some(hash).filter(|_| word != "-"),
+            }
         };
         let members: Vec<_> = members.split(' ').map(member).collect();
-        let ours = members[0].1.clone().unwrap();
+        let ours = members[0].hash.clone().unwrap();
         Comparison { ours, members }.verdict()
     }
 

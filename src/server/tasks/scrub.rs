@@ -113,7 +113,8 @@ impl Scrubber {
         };
         store.marks().set_scrub_position(None);
         let mut status = self.status.lock();
-        (status.running, status.error) = (false, error);
+        status.running = false;
+        status.error = error;
         status.ended += 1;
         delay
     }
@@ -137,7 +138,8 @@ impl Scrubber {
         } else {
             unfinished.or(is_scheduled.then_some(new))?
         };
-        (status.running, status.verified_bytes) = (true, position.verified_bytes);
+        status.running = true;
+        status.verified_bytes = position.verified_bytes;
         Some(position)
     }
 

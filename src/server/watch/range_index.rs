@@ -107,7 +107,8 @@ impl<T: Default> RangeIndex<T> {
                     *self = std::mem::take(&mut node.children[0]);
                     return;
                 };
-                (node.range, node.value) = (next.range, next.value);
+                node.range = next.range;
+                node.value = next.value;
             }
         }
         node.rebalance();

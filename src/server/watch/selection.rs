@@ -58,7 +58,8 @@ impl Watch {
         let mut selected = Vec::new();
         let mut bytes = 0;
         // The revision that is being examined, and the number of selected events before it.
-        let (mut revision, mut complete) = (0, 0);
+        let mut revision = 0;
+        let mut complete = 0;
         for (examined, event) in events.take_while(|event| event.revision() <= last).enumerate() {
             if event.revision() > revision {
                 if bytes >= PIECE_BYTES {
@@ -67,7 +68,8 @@ impl Watch {
                         last: revision,
                     });
                 }
-                (revision, complete) = (event.revision(), selected.len());
+                revision = event.revision();
+                complete = selected.len();
             }
             if examined - selected.len() > SKIPPED_MAX + SKIPPED_PER_SELECTED_MAX * selected.len() {
                 return None;

@@ -1,7 +1,7 @@
 //! Changes one key. `bulk_delete.rs` deletes the keys of a range or of a lease.
 //!
 //! This is where keys and values are separated, as in the paper "Nezha" (ICDE 2026): the index receives only
-//! the location of a long value, which stays in the Raft log.
+//! the location of a long value, which stays in the Raft log. See `location_of`.
 
 use std::collections::BTreeMap;
 
@@ -86,7 +86,8 @@ impl Batch<'_> {
         let before = slot.meta;
         let new = replace(before);
         let after = new.as_ref().map(IndexEntry::meta);
-        (slot.meta, slot.is_changed) = (after, true);
+        slot.meta = after;
+        slot.is_changed = true;
         let old = std::mem::replace(&mut slot.entry, new.clone());
         self.list_change(key, old, new);
         account(&mut self.state, &mut self.live_delta, key, before, after);
@@ -112,6 +113,7 @@ impl Batch<'_> {
     }
 }
 
+/// Returns what the index stores for a value: a pointer into the Raft log, or a copy of a short value.
 pub(super) fn location_of(record: &RecordRef) -> ValueLocation {
     match &record.inline {
         Some(value) => ValueLocation::Inline(value.clone()),

@@ -183,7 +183,8 @@ impl Batch<'_> {
                     .last()
                     .is_some_and(|last| last.sort_key() < change.sort_key());
                 if is_next_key && changes.len() >= changes_max {
-                    (history.trim_from, history.trim_key) = (change.revision, change.key.to_vec());
+                    history.trim_from = change.revision;
+                    history.trim_key = change.key.to_vec();
                     break;
                 }
                 changes.push(change);
@@ -198,7 +199,8 @@ impl Batch<'_> {
         self.state.revision = self.state.revision.max(revision);
         self.shrink_history(0);
         let history = &mut self.state.history;
-        (history.compacted, history.start_ms) = (self.state.revision, history.time_ms);
+        history.compacted = self.state.revision;
+        history.start_ms = history.time_ms;
     }
 
     /// Gives the changes of the current revision their own bucket, so that the caller can drop all older
@@ -235,7 +237,8 @@ impl Batch<'_> {
     fn drop_oldest_bucket(&mut self) {
         let history = &mut self.state.history;
         self.dropped_buckets.push(history.buckets.remove(0).first);
-        (history.trim_from, history.trim_key) = (0, Vec::new());
+        history.trim_from = 0;
+        history.trim_key = Vec::new();
         match history.buckets.first() {
             Some(next) => history.compacted = history.compacted.max(next.first),
             None => (history.compacted, history.start_ms) = (self.state.revision, history.time_ms),

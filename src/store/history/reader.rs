@@ -92,7 +92,8 @@ impl<'a> HistoryReader<'a> {
                 time_ms,
                 entry,
             });
-            (revision, entry) = (changed - 1, change.and_then(|change| change.old));
+            revision = changed - 1;
+            entry = change.and_then(|change| change.old);
         }
         Ok(versions)
     }

@@ -57,7 +57,8 @@ impl HistoryState {
             let oldest = self.clock_steps.remove(0);
             let next = &mut self.clock_steps[0];
             // No clock can revert the merged step.
-            (next.before_ms, next.is_reverted) = (0, false);
+            next.before_ms = 0;
+            next.is_reverted = false;
             next.after_ms = next.after_ms.min(oldest.after_ms);
         }
     }

@@ -91,6 +91,12 @@ pub struct Cursor {
     end: Rest,
 }
 
+struct RowLengths {
+    key_len: u64,
+    /// 0 if the cursor reads no values.
+    value_len: u64,
+}
+
 impl Cursor {
     /// Creates a cursor over known keys. It reads their values from `values`, unless this is `None`.
     pub fn over(keys: Vec<(Bytes, IndexEntry)>, values: Option<Arc<SuperVersion>>) -> Self {
@@ -130,7 +136,7 @@ impl Cursor {
         mut add: impl FnMut(KeyValue, u64),
     ) -> Result<Rest, StoreError> {
         let mut bytes = 0;
-        while let Some((key_len, value_len)) = self.peek(is_canceled)? {
+        while let Some(RowLengths { key_len, value_len }) = self.peek(is_canceled)? {
             let is_first = bytes == 0;
             bytes += key_len + value_len + ROW_OVERHEAD_BYTES;
             if bytes > bytes_max && !is_first {
@@ -153,12 +159,15 @@ impl Cursor {
     pub fn rest(&mut self, is_canceled: &dyn Fn() -> bool) -> Result<Rest, StoreError> {
         Ok(self
             .peek(is_canceled)?
-            .map_or(self.end, |(_, value_len)| Rest::Rows { value_len }))
+            .map_or(self.end, |RowLengths { value_len, .. }| Rest::Rows { value_len }))
     }
 
     /// Returns the lengths of the next key and of its value.
-    fn peek(&mut self, is_canceled: &dyn Fn() -> bool) -> Result<Option<(u64, u64)>, IndexError> {
-        let lengths = |(key, entry): (&Bytes, &IndexEntry)| (key.len() as u64, entry.value_len() as u64);
+    fn peek(&mut self, is_canceled: &dyn Fn() -> bool) -> Result<Option<RowLengths>, IndexError> {
+        let lengths = |(key, entry): (&Bytes, &IndexEntry)| RowLengths {
+            key_len: key.len() as u64,
+            value_len: entry.value_len() as u64,
+        };
         loop {
             if let Some(row) = self.values.as_mut().and_then(ValueReader::peek) {
                 return Ok(Some(lengths(row)));
@@ -167,7 +176,10 @@ impl Cursor {
                 self.scan_batch(is_canceled)?;
             }
             let Some(values) = &mut self.values else {
-                return Ok(self.keys.front().map(|(key, _)| (key.len() as u64, 0)));
+                return Ok(self.keys.front().map(|(key, _)| RowLengths {
+                    key_len: key.len() as u64,
+                    value_len: 0,
+                }));
             };
             let Some((key, entry)) = self.keys.pop_front() else {
                 values.submit();

@@ -226,7 +226,8 @@ impl ReadRun {
     fn extend(&mut self, read: &CoalescedRead) -> u64 {
         let start = read.span.start;
         if start < self.span.end || start - self.span.start > self.useful + self.useful / 2 {
-            (self.span.start, self.useful) = (start, 0);
+            self.span.start = start;
+            self.useful = 0;
         }
         self.span.end = read.span.end;
         self.useful += read.useful;

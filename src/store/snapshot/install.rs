@@ -100,7 +100,8 @@ impl SnapshotInstall {
         }
         match item {
             Item::State(state) => {
-                (self.state, self.phase) = (state.into(), Phase::AfterState);
+                self.state = state.into();
+                self.phase = Phase::AfterState;
                 feature_level::check("the snapshot", self.state.feature_level).map_err(IndexError::from)?;
             }
             Item::Row(row) => self.stager.push_row(row.key.into(), row.value.into())?,

@@ -155,7 +155,8 @@ impl SnapshotStager {
         }
         if let Some((meta, record)) = old {
             let (key, entry) = self.write_value(meta, record)?;
-            (change.key, change.old) = (key, Some(entry));
+            change.key = key;
+            change.old = Some(entry);
         }
         self.state.history.buckets.last_mut().expect("added above").bytes += change.bytes();
         self.entries_bytes += size_of::<PastChange>() + change.key.len();

@@ -118,7 +118,8 @@ impl DetachedResult {
         if !has_values.map_err(StoreError::from)? {
             return Ok(None);
         }
-        (result.super_version, result.view) = (Some(current), Some(view));
+        result.super_version = Some(current);
+        result.view = Some(view);
         result.read_pending(memory, is_canceled)?;
         Ok(Some(result))
     }

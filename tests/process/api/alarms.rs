@@ -48,7 +48,8 @@ fn alarms_reach_all_members_and_survive_snapshots_and_restarts() {
             (AlarmType::Nospace, Code::ResourceExhausted, "NO_SPACE"),
             (AlarmType::Corrupt, Code::DataLoss, "CORRUPT_CLUSTER"),
         ] {
-            let (leader, name) = (cluster.leader().await, kind.as_str_name());
+            let leader = cluster.leader().await;
+            let name = kind.as_str_name();
             let (follower, absent) = ((leader + 1) % 3, (leader + 2) % 3);
             cluster.nodes[absent].kill();
             assert_eq!(

@@ -271,7 +271,8 @@ fn a_comparison_of_a_busy_value_needs_few_attempts() {
     const TRANSACTIONS: u64 = 20;
     let cluster = cluster();
     block_on(async {
-        let (mut client, leader) = (connect(&cluster, None).await, cluster.leader().await);
+        let mut client = connect(&cluster, None).await;
+        let leader = cluster.leader().await;
         client.put("busy", "v", None).await.unwrap();
         let write = |mut client: Client| async move { while client.put("busy", "v", None).await.is_ok() {} };
         let writers = Vec::from_iter((0..32).map(|_| tokio::spawn(write(client.clone()))));

@@ -59,7 +59,8 @@ fn a_follower_has_each_revision_that_it_has_returned() {
         let mut kv = KvClient::new(conn.channel());
         let tracer = slow_down(&mut cluster, follower, Duration::from_millis(200));
         for call in ["get", "range", "range at the revision", "status"] {
-            let (written, began) = (put().await, Instant::now());
+            let written = put().await;
+            let began = Instant::now();
             let seen = match call {
                 "get" => conn.get_stale("key").await.unwrap().header.unwrap().revision,
                 "status" => conn.status().await.unwrap().header.unwrap().revision,
@@ -94,7 +95,8 @@ fn a_follower_has_each_revision_that_it_has_returned() {
             .unwrap()
             .into_inner();
         assert!(responses.message().await.unwrap().unwrap().created);
-        let (written, began) = (put().await, Instant::now());
+        let written = put().await;
+        let began = Instant::now();
         let progress = loop {
             assert!(began.elapsed() < PATIENCE, "no progress notification");
             send(RequestUnion::ProgressRequest(WatchProgressRequest {}));

@@ -138,10 +138,8 @@ fn the_port_states_where_a_call_comes_from() {
             response.map_or_else(|status| status.code(), |_| Code::Ok)
         };
         let join = "/nezha.peer.v1.JoinService/Join";
-        let (members, leases) = (
-            "/nezha.v1.ClusterService/MemberList",
-            "/nezha.v1.LeaseService/List",
-        );
+        let members = "/nezha.v1.ClusterService/MemberList";
+        let leases = "/nezha.v1.LeaseService/List";
         for (address, path, expected) in [
             (&follower.client, join, Code::Unimplemented),
             (
@@ -175,7 +173,8 @@ fn a_forwarded_write_with_a_large_response_runs_once() {
         let mut etcd = Client::connect([&follower.client], None).await.unwrap();
         let value = vec![7; 20 << 10];
         let put = |options| TxnOp::put("key", value.clone(), options);
-        let (get, previous) = (TxnOp::get("key", None), PutOptions::new().with_prev_key());
+        let get = TxnOp::get("key", None);
+        let previous = PutOptions::new().with_prev_key();
         let if_absent = Txn::new().when([Compare::version("key", CompareOp::Equal, 0)]);
         let create = if_absent
             .and_then([put(None)])

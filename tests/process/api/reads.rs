@@ -86,7 +86,8 @@ fn a_follower_reads_each_acknowledged_write_without_waiting_for_a_heartbeat() {
 fn reads_need_a_majority_but_no_particular_follower() {
     let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
-        let (leader, conns) = (cluster.leader().await, cluster.conns());
+        let leader = cluster.leader().await;
+        let conns = cluster.conns();
         let [first, second] = [1, 2].map(|offset| (leader + offset) % 3);
         let mut signal = |member: usize, signal| cluster.nodes[member].process().signal(signal);
         for (hanging, running) in [(first, second), (second, first)] {
@@ -149,7 +150,8 @@ fn a_follower_that_lags_sends_the_client_to_the_leader() {
 pub fn stale_gets_at_a_slow_follower(env: &[(String, String)]) -> usize {
     let mut cluster = Cluster::new(3).steady();
     for node in &mut cluster.nodes {
-        (node.program, node.env) = (planted_kvd(), env.to_vec());
+        node.program = planted_kvd();
+        node.env = env.to_vec();
     }
     let mut cluster = cluster.start_and_serve();
     block_on(async {

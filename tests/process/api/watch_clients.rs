@@ -31,7 +31,8 @@ fn start(cluster: &Cluster, args: &[&str]) -> Process {
     static STARTED: AtomicU32 = AtomicU32::new(0);
     let log = format!("kvctl-{}.out", STARTED.fetch_add(1, Ordering::Relaxed));
     let endpoints: Vec<&str> = cluster.nodes.iter().map(|node| node.client.as_str()).collect();
-    let (root, kvctl) = (cluster.root().display().to_string(), program("kvctl"));
+    let root = cluster.root().display().to_string();
+    let kvctl = program("kvctl");
     let kvctl = std::path::absolute(kvctl).unwrap().display().to_string();
     let line = ["env", "-C", &root, &kvctl, "--endpoints", &endpoints.join(",")].map(String::from);
     let line: Vec<String> = line

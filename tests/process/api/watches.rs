@@ -204,7 +204,8 @@ fn a_connection_with_many_watch_streams_still_serves_calls() {
 
 /// Starts to lock `name` with `lease`.
 fn lock(conn: &Conn, lease: i64) -> JoinHandle<Result<LockResponse, Status>> {
-    let (mut client, name) = (LockClient::new(conn.channel()), Bytes::from("name"));
+    let mut client = LockClient::new(conn.channel());
+    let name = Bytes::from("name");
     tokio::spawn(async move { Ok(client.lock(LockRequest { name, lease }).await?.into_inner()) })
 }
 

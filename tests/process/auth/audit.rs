@@ -82,7 +82,8 @@ fn the_called_member_records_users_and_keys_but_no_values() {
             .await;
         cluster.stop_all();
 
-        let (follower, leader) = (&cluster.nodes[1 - leader], &cluster.nodes[leader]);
+        let follower = &cluster.nodes[1 - leader];
+        let leader = &cluster.nodes[leader];
         let key = |access: &str, key: &str| json!([{"access": access, "key": key}]);
         let prefix = json!([{"access": "read", "key": "b/", "range_end": "b0"}]);
         let (put, range) = ("/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range");
@@ -120,7 +121,8 @@ fn the_called_member_records_users_and_keys_but_no_values() {
 fn lines_that_cannot_be_written_are_counted() {
     scenario(audited(Cluster::new(1)), async |cluster, root, alice| {
         // A link to a directory replaces the file in one step, so that the member cannot create it again.
-        let (file, link) = (audit_file(&cluster.nodes[0]), cluster.root().join("link"));
+        let file = audit_file(&cluster.nodes[0]);
+        let link = cluster.root().join("link");
         std::os::unix::fs::symlink(cluster.root(), &link).unwrap();
         fs::rename(&link, &file).unwrap();
         root.add_user("bob").await;
@@ -153,7 +155,8 @@ fn mistake_08_no_file_has_a_password_or_a_token() {
         cluster.wait_caught_up().await;
         let mut secrets = Vec::from([PASSWORD, "first-password", "wrong-password"].map(String::from));
         for node in &cluster.nodes {
-            let (root, name) = (root.at(node), format!("user-of-{}", node.name));
+            let root = root.at(node);
+            let name = format!("user-of-{}", node.name);
             let with = |password: &str| json!({"name": name, "password": password});
             root.ok("Auth/UserAdd", with("first-password")).await;
             root.ok("auth/user/changepw", with(PASSWORD)).await;

@@ -91,7 +91,8 @@ fn mistake_11_a_token_ends_only_with_its_password_or_user() {
         cluster.kill_all();
         cluster.start_all();
         cluster.wait_serving().await;
-        let (root, alice) = (root.at(&cluster.nodes[0]), alice.at(&cluster.nodes[0]));
+        let root = root.at(&cluster.nodes[0]);
+        let alice = alice.at(&cluster.nodes[0]);
         alice.check_get("b/key", OK).await;
         for changes in [
             vec![("Auth/UserChangePassword", hashed_user("alice", 4))],
@@ -130,7 +131,8 @@ fn mistake_14_failed_logins_are_slow_and_repeated_ones_are_cheap() {
             assert!(started.elapsed() >= 2 * FAILURE_DELAY, "{replies:?}");
         }
         root.ok("Auth/UserAdd", hashed_user("costly", 12)).await;
-        let (before, mut times) = (cluster.status(0).await.last_log_index, Vec::new());
+        let before = cluster.status(0).await.last_log_index;
+        let mut times = Vec::new();
         for _ in 0..100 {
             let started = Instant::now();
             alice.login("costly").await;

@@ -182,7 +182,8 @@ fn each_method_admits_exactly_the_callers_with_its_right() {
             root.grant(user, access, key, end).await;
         }
         create_lease(&root).await;
-        let (leader, mut failures) = (cluster.leader().await, Vec::new());
+        let leader = cluster.leader().await;
+        let mut failures = Vec::new();
         for (role, member) in [("leader", leader), ("follower", (leader + 1) % 3)] {
             for position in 0..cases().map(|case| paths(case).len()).max().unwrap() {
                 root.ok("Auth/AuthEnable", "{}").await;

@@ -137,7 +137,8 @@ impl Generator<'_> {
     }
 
     fn branch(&mut self, depth: u32) -> Vec<Value> {
-        let (count, kinds) = (pick(self.rng, &[0, 1, 1, 2]), if depth < 3 { 5 } else { 3 });
+        let count = pick(self.rng, &[0, 1, 1, 2]);
+        let kinds = if depth < 3 { 5 } else { 3 };
         Vec::from_iter((0..count).map(|_| match self.rng.random_range(0..kinds) {
             0 => json!({"request_range": self.range()}),
             1 => json!({"request_put": self.put()}),
@@ -245,10 +246,12 @@ async fn write_all(root: &Session, rng: &mut StdRng) -> u64 {
 /// Adds a user with one role for each of its random permissions.
 async fn add_random_user(root: &Session, name: &str, rng: &mut StdRng) -> Model {
     root.add_user(name).await;
-    let (mut model, count) = (Model::default(), rng.random_range(1..=6));
+    let mut model = Model::default();
+    let count = rng.random_range(1..=6);
     while model.0.len() < count {
         let access = pick(rng, &[READ, WRITE, "READWRITE"]);
-        let (start, end) = (pick(rng, &KEYS), key_or_empty(rng, 0.15));
+        let start = pick(rng, &KEYS);
+        let end = key_or_empty(rng, 0.15);
         if end <= "\0" || start < end {
             let role = format!("{name}-{}", model.0.len());
             root.add_role(name, &role).await;
@@ -270,7 +273,9 @@ async fn send(user: &Session, method: &str, request: &Value) -> Reply {
 
 /// Sends the requests of one user. Returns how many have succeeded. Errors: the first violation.
 async fn run_round(root: &Session, user: &Session, model: &Model, rng: &mut StdRng) -> Result<u64, String> {
-    let (mut revision, mut before, mut successes) = (0, read_all(root).await, 0);
+    let mut revision = 0;
+    let mut before = read_all(root).await;
+    let mut successes = 0;
     for step in 0..REQUESTS_PER_ROUND {
         if step % 10 == 0 {
             revision = write_all(root, rng).await;
@@ -328,7 +333,8 @@ pub fn compare_with_model(cluster: Cluster, seed: u64) -> Result<(), String> {
         }
         let mut successes = 0;
         for round in 0..rounds {
-            let (name, mut rng) = (format!("user{round}"), random::rng(seed, round));
+            let name = format!("user{round}");
+            let mut rng = random::rng(seed, round);
             let model = add_random_user(&root, &name, &mut rng).await;
             let user = Session::anonymous(&cluster.nodes[0]).login(&name).await;
             successes += run_round(&root, &user, &model, &mut rng).await?;

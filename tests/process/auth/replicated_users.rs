@@ -118,7 +118,8 @@ fn mistake_18_a_follower_accepts_each_form_of_a_token_and_forwards_a_promotion()
                     .await;
             }
         }
-        let (root, new) = (follower.with_token(&token), cluster.describe_joiner());
+        let root = follower.with_token(&token);
+        let new = cluster.describe_joiner();
         let node = &cluster.nodes[new];
         let member = json!({"name": node.name, "peer_endpoint": node.peer, "client_endpoint": node.client});
         root.ok("ClusterService/MemberAdd", member).await;
@@ -211,7 +212,8 @@ fn a_new_member_refuses_the_calls_of_root_until_it_has_the_users() {
     block_on(async {
         let leader = cluster.nodes[0].conn();
         // The leader cannot reach the new member at this address.
-        let (node, peer) = (&mut cluster.nodes[at], "127.0.0.1:1");
+        let node = &mut cluster.nodes[at];
+        let peer = "127.0.0.1:1";
         leader.add_member(&node.name, peer, &node.client).await.unwrap();
         node.extra.push(format!("--advertise-peer={peer}"));
         node.start();

@@ -214,7 +214,8 @@ impl Session {
         }
         let json = expand_template(&request.to_string());
         let post = http::Request::post(format!("/v3/{method}")).header("content-type", "application/json");
-        let (mut body, mut text) = (self.http(post, Body::new(Full::new(json))).await, Vec::new());
+        let mut body = self.http(post, Body::new(Full::new(json))).await;
+        let mut text = Vec::new();
         loop {
             let frame = bounded(body.frame())
                 .await

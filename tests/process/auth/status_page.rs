@@ -208,7 +208,8 @@ fn other_hosts_methods_and_ports_are_refused() {
                 "nezha_put_bytes_total 15\n",
             ),
         ] {
-            let (mut stream, mut response) = (TcpStream::connect(addr).await.unwrap(), String::new());
+            let mut stream = TcpStream::connect(addr).await.unwrap();
+            let mut response = String::new();
             let request = format!("{request} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
             stream.write_all(request.as_bytes()).await.unwrap();
             stream.read_to_string(&mut response).await.unwrap();

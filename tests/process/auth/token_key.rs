@@ -24,7 +24,8 @@ fn kvctl(node: &Node, args: &[&str]) {
 fn a_backup_has_no_key_and_a_new_key_ends_all_tokens() {
     scenario(Cluster::new(3).steady(), async |cluster, root, alice| {
         let leader = cluster.leader().await;
-        let (node, file) = (&cluster.nodes[leader], cluster.root().join("backup.nzb"));
+        let node = &cluster.nodes[leader];
+        let file = cluster.root().join("backup.nzb");
         kvctl(node, &["backup", "save", file.to_str().unwrap()]);
         let target = Target::new(file.to_str().unwrap()).unwrap();
         let mut items = target.read(Catalog::read(&target).await.unwrap().files().to_vec());

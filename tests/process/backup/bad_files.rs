@@ -23,7 +23,8 @@ fn refusals(target: &Target) -> [String; 3] {
 fn a_bad_file_is_refused_with_its_name_and_offset() {
     let mut rng = random::rng(random::seed("a_bad_file_is_refused", 1), 0);
     let cluster = Cluster::serving(1);
-    let (target, other) = (copy_golden(&cluster), Target::new(&cluster, "other"));
+    let target = copy_golden(&cluster);
+    let other = Target::new(&cluster, "other");
     other.run("save", 0);
     for kind in ["snapshot", "log"] {
         let file = target.files(kind).pop().unwrap();
@@ -95,7 +96,8 @@ fn a_missing_file_is_reported_and_earlier_revisions_stay_restorable() {
 #[test]
 fn errors_name_the_other_format_and_the_mistake_with_s3() {
     let cluster = Cluster::serving(1);
-    let (mut target, node) = (Target::new(&cluster, "backup.nzb"), &cluster.nodes[0]);
+    let mut target = Target::new(&cluster, "backup.nzb");
+    let node = &cluster.nodes[0];
     target.run("save", 0);
     let (_, _, error) = node.kvctl(&["import", "--file", &target.location]);
     assert!(

@@ -16,7 +16,8 @@ use crate::operations::monitoring::metric;
 #[test]
 fn the_chain_survives_the_loss_of_each_member_and_of_the_backup() {
     let mut cluster = Cluster::serving(3);
-    let (target, ledger) = (Target::new(&cluster, "backup"), Ledger::new(1));
+    let target = Target::new(&cluster, "backup");
+    let ledger = Ledger::new(1);
     block_on(async {
         let mut first = target.start("run");
         target.wait_revision(&first, 1);
@@ -43,7 +44,8 @@ fn the_chain_survives_the_loss_of_each_member_and_of_the_backup() {
 #[test]
 fn a_purged_log_is_reported_as_a_gap() {
     let cluster = Cluster::serving(1);
-    let (target, node) = (Target::new(&cluster, "backup"), &cluster.nodes[0]);
+    let target = Target::new(&cluster, "backup");
+    let node = &cluster.nodes[0];
     block_on(async {
         let before = put(node, "before").await;
         let backup = target.start("run");

@@ -41,7 +41,8 @@ impl Crash {
 
     /// Resumes `process` until it has reached the step, or has printed `end`.
     fn advance(&self, process: &Process, end: &str) {
-        let (started, mut resumed) = (Instant::now(), 0);
+        let started = Instant::now();
+        let mut resumed = 0;
         while !process.log().contains(end) {
             let steps = self.steps_done();
             if steps >= self.step {

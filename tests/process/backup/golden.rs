@@ -53,7 +53,8 @@ async fn write_round(root: &Session, round: u64) {
 
 /// Asserts that a read at `revision` returns the keys after `round`.
 pub(super) async fn assert_round(node: &Node, revision: u64, round: u64) {
-    let (last, small) = (revision_after(round), encode("secret-value"));
+    let last = revision_after(round);
+    let small = encode("secret-value");
     let mut expected = vec![
         json!([encode("counter"), small, [2, last - 2, round, 0]]),
         json!([

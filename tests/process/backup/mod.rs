@@ -136,7 +136,8 @@ impl Target {
     /// Runs `kvd check-backup`.
     #[track_caller]
     fn check(&self, expected: i32) -> String {
-        let (kvd, scratch) = (kvd(), self.scratch.to_str().unwrap());
+        let kvd = kvd();
+        let scratch = self.scratch.to_str().unwrap();
         finish(
             self.spawn(&[
                 kvd.to_str().unwrap(),

@@ -25,7 +25,8 @@ fn three_members_restore_to_the_end_to_a_revision_and_to_a_time() {
         let revision = put(node, "deleted").await;
         let at_revision = assert_same_on_every_node(&source).await;
         put(node, "overwritten").await;
-        let (at_time, time) = (assert_same_on_every_node(&source).await, SystemTime::now());
+        let at_time = assert_same_on_every_node(&source).await;
+        let time = SystemTime::now();
         wait_clock_after(node, time).await;
         node.conn().delete("deleted").await.unwrap();
         let last = put(node, "overwritten").await;

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use nezha_jepsen::cluster::process::Process;
 use nezha_jepsen::cluster::{Cluster, block_on};
-use nezha_transport::Authority;
+use nezha_transport::{Authority, CertificateFiles};
 
 use super::{Target, USAGE, put, put_blocks, terminate, wait_output, wait_until};
 
@@ -34,12 +34,10 @@ impl SeaweedFs {
             .unwrap();
         let mut bucket = Target::new(cluster, "");
         bucket.location = "s3://bucket".to_owned();
-        let (ca, ca_file) = (
-            Authority::new("CA of S3").unwrap(),
-            cluster.root().join("s3-ca.pem"),
-        );
+        let ca = Authority::new("CA of S3").unwrap();
+        let ca_file = cluster.root().join("s3-ca.pem");
         std::fs::write(&ca_file, ca.pem()).unwrap();
-        let (cert, key) = ca
+        let CertificateFiles { cert, key } = ca
             .issue("s3", &["127.0.0.1"])
             .unwrap()
             .write(cluster.root(), "s3")
@@ -91,10 +89,8 @@ impl SeaweedFs {
     /// Creates the bucket through the filer, which needs no signature.
     fn put_file(&self) -> std::io::Result<String> {
         TcpStream::connect(("127.0.0.1", self.first_port))?;
-        let (mut filer, mut response) = (
-            TcpStream::connect(("127.0.0.1", self.first_port + 2))?,
-            String::new(),
-        );
+        let mut filer = TcpStream::connect(("127.0.0.1", self.first_port + 2))?;
+        let mut response = String::new();
         filer.write_all(b"PUT /buckets/bucket/file HTTP/1.0\r\nContent-Length: 1\r\n\r\nx")?;
         filer.read_to_string(&mut response).map(|_| response)
     }
@@ -121,7 +117,8 @@ impl Drop for SeaweedFs {
 #[test]
 fn all_commands_work_with_a_bucket() {
     let cluster = Cluster::serving(1);
-    let (s3, node) = (SeaweedFs::new(&cluster), &cluster.nodes[0]);
+    let s3 = SeaweedFs::new(&cluster);
+    let node = &cluster.nodes[0];
     let (file, chain) = (s3.target("single.nzb"), s3.target("a/chain"));
     let mut server = s3.start();
     block_on(async {

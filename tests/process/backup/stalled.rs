@@ -27,7 +27,8 @@ const RELAYED_BYTES: u64 = 7 << 20;
 async fn serve_behind_relay(cluster: &mut Cluster) -> (Target, mpsc::UnboundedReceiver<[TcpStream; 2]>) {
     let mut target = Target::new(cluster, "backup");
     let node = &mut cluster.nodes[0];
-    let (member, relay) = (node.client.clone(), node.client.replace(":7379", ":7381"));
+    let member = node.client.clone();
+    let relay = node.client.replace(":7379", ":7381");
     node.origin[1] = node.origin[1].replace(&member, &relay);
     node.extra.push(format!("--advertise-client={relay}"));
     target.kvctl[1] = format!("--endpoints={relay}");
@@ -67,7 +68,8 @@ fn a_backup_obeys_the_configured_rate() {
     block_on(async {
         serve(&mut cluster).await;
         put_blocks(&cluster.nodes[0], 0..3).await;
-        let (target, started) = (Target::new(&cluster, "backup.nzb"), Instant::now());
+        let target = Target::new(&cluster, "backup.nzb");
+        let started = Instant::now();
         target.run("save", 0);
         // The pause after the first chunk of 2 MiB takes 4 s. A slow machine only adds time.
         assert!(started.elapsed() > Duration::from_secs(3));
@@ -120,7 +122,8 @@ async fn overwrite_without_rejection(node: &Node) {
 fn a_backup_that_stalls_in_the_log_fails_no_write() {
     let (mut cluster, _disk) = on_small_disk();
     cluster = cluster.start_and_serve();
-    let (target, node) = (Target::new(&cluster, "backup"), &cluster.nodes[0]);
+    let target = Target::new(&cluster, "backup");
+    let node = &cluster.nodes[0];
     block_on(async {
         put_blocks(node, 0..BLOCKS).await;
         let backup = target.start("run");

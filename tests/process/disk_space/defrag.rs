@@ -160,7 +160,8 @@ fn concurrent_calls_end_while_clients_write() {
     let mut cluster = with_small_segments(Cluster::new(1), &["--space-floor-bytes=8MiB"]).start_and_serve();
     block_on(async {
         let ledger = Ledger::of_overwrites(SEED, 50);
-        let (node, churn) = (&cluster.nodes[0], ledger.start(&cluster.nodes, 4, |_| 9_000));
+        let node = &cluster.nodes[0];
+        let churn = ledger.start(&cluster.nodes, 4, |_| 9_000);
         for _ in 0..3 {
             churn.wait_acknowledged(300, SERVING_PATIENCE).await;
             tokio::join!(compact(node, 5, true), join_all((0..20).map(|_| defrag(node))));
@@ -234,7 +235,8 @@ fn compact_defrag_and_disarm_end_a_lack_of_space() {
     cluster.start_all();
     block_on(async {
         cluster.wait_serving().await;
-        let (node, conn) = (&cluster.nodes[0], cluster.nodes[0].conn());
+        let node = &cluster.nodes[0];
+        let conn = cluster.nodes[0].conn();
         fill(&cluster, SEED, 100, 1..=40).await;
         super::space::fill(disk.path(), 15 * MIB);
         eventually("a rejected put", SERVING_PATIENCE, || async {

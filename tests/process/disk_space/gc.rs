@@ -30,7 +30,8 @@ fn gc_under_kills_loses_nothing() {
     let mut rng = random::rng(seed, 0);
     let mut cluster = with_small_segments(Cluster::new(3), &[SHORT_HISTORY]);
     cluster.start_all();
-    let (ledger, overwrites) = (Ledger::new(seed), Ledger::of_overwrites(seed, HOT_KEYS));
+    let ledger = Ledger::new(seed);
+    let overwrites = Ledger::of_overwrites(seed, HOT_KEYS);
     block_on(async {
         cluster.wait_serving().await;
         let load = ledger.start(&cluster.nodes, 8, random::mixed_size);
@@ -58,7 +59,8 @@ fn gc_under_kills_loses_nothing() {
             if collected {
                 for i in 0..3 {
                     let status = collect_all(&cluster, i).await;
-                    let (name, sum) = (&cluster.nodes[i].name, jobs(&cluster, i));
+                    let name = &cluster.nodes[i].name;
+                    let sum = jobs(&cluster, i);
                     println!(
                         "{name}: {} bytes in files, {} live; {sum:?}; since its last start {} jobs, {} \
                          files removed",
@@ -98,7 +100,8 @@ fn nodes_with_different_gc_settings_stay_equal() {
             .collect();
     }
     cluster.start_all();
-    let (ledger, overwrites) = (Ledger::new(seed), Ledger::of_overwrites(seed, HOT_KEYS));
+    let ledger = Ledger::new(seed);
+    let overwrites = Ledger::of_overwrites(seed, HOT_KEYS);
     block_on(async {
         cluster.wait_serving().await;
         let load = ledger.start(&cluster.nodes, 4, random::mixed_size);

@@ -57,7 +57,8 @@ fn overwrites_keep_history_and_files_within_their_limits() {
     } else {
         1
     };
-    let (history_max, segment_bytes) = ((16 * scale) << 20, scale << 20);
+    let history_max = (16 * scale) << 20;
+    let segment_bytes = scale << 20;
     let mut cluster = Cluster::new(1);
     cluster.nodes[0].extra.extend([
         "--admission-timeout=15s".to_owned(),
@@ -67,10 +68,8 @@ fn overwrites_keep_history_and_files_within_their_limits() {
     ]);
     let mut cluster = cluster.start_and_serve();
     block_on(async {
-        let (conn, end) = (
-            cluster.nodes[0].conn(),
-            Instant::now() + Duration::from_secs(60 * scale),
-        );
+        let conn = cluster.nodes[0].conn();
+        let end = Instant::now() + Duration::from_secs(60 * scale);
         let monitor = async {
             let (mut largest_history, mut largest_share) = (0, 0);
             for round in (1..).take_while(|_| Instant::now() < end) {

@@ -69,7 +69,8 @@ fn a_full_disk_delays_writes_and_is_reported_once() {
         let conn = cluster.nodes[0].conn();
         let value = random::value_of(seed, b"key", 2 << 20);
         let writing = tokio::spawn({
-            let (conn, value) = (conn.clone(), value.clone());
+            let conn = conn.clone();
+            let value = value.clone();
             async move { conn.put_surely("key", value).await }
         });
         let endpoint = cluster.nodes[0].client.clone();

@@ -53,8 +53,10 @@ struct Writer {
 impl Writer {
     /// Runs one round, whose responses differ if a write is lost or repeated.
     async fn write(&self, round: u64, shared_key: &str) {
-        let (session, name) = (&self.session, format!("w{}", self.id));
-        let (key, lease) = (encode(&name), self.id << 32 | round);
+        let session = &self.session;
+        let name = format!("w{}", self.id);
+        let key = encode(&name);
+        let lease = self.id << 32 | round;
         let version = match self.kind {
             Kind::Client(_) => {
                 let put = self.client.put(name, "value").await.unwrap();
@@ -185,7 +187,8 @@ async fn lose_leader(network: &Network, cluster: &mut Cluster, fault: Fault) {
             });
         }
     }
-    let (is_stopped, shared_key) = (AtomicBool::new(false), encode(&format!("{fault:?}")));
+    let is_stopped = AtomicBool::new(false);
+    let shared_key = encode(&format!("{fault:?}"));
     let load = join_all(writers.iter().map(async |writer| {
         while !is_stopped.load(Ordering::Relaxed) {
             writer

@@ -83,7 +83,8 @@ fn a_transfer_to_a_lagging_voter_does_not_stop_writes_until_it_has_caught_up() {
         block_on(async {
             wait_for_ids(&cluster).await;
             let leader = cluster.leader().await;
-            let (lagging, conn) = ((leader + 1) % 3, cluster.nodes[leader].conn());
+            let lagging = (leader + 1) % 3;
+            let conn = cluster.nodes[leader].conn();
             network.limit_bandwidth(leader, lagging, Some(20_000)).unwrap();
             for _ in 0..80 {
                 conn.put("key", "v".repeat(10_000)).await.unwrap();

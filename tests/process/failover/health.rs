@@ -127,7 +127,8 @@ fn a_failed_write_reports_that_the_data_directory_is_gone() {
     let options = ["--log-segment-bytes=1MiB"];
     let mut cluster = Cluster::new(1).with_options(&options).start_and_serve();
     block_on(async {
-        let (conn, dir) = (cluster.nodes[0].conn(), &cluster.nodes[0].dir);
+        let conn = cluster.nodes[0].conn();
+        let dir = &cluster.nodes[0].dir;
         fs::rename(dir, dir.with_extension("moved")).unwrap();
         for _ in 0..2 {
             // The second put needs a new segment.

@@ -43,7 +43,8 @@ pub fn is_deposed_by_firewall(prepare: impl FnOnce(Cluster) -> Cluster + Send) -
             wait_for_ids(&cluster).await;
             cluster.wait_caught_up().await;
             let leader = cluster.leader().await;
-            let (before, host) = (term(&cluster, leader).await, network.host(leader));
+            let before = term(&cluster, leader).await;
+            let host = network.host(leader);
             let rules = format!(
                 "add table ip firewall\n\
                  add chain ip firewall out {{ type filter hook output priority 0; }}\n\
@@ -112,7 +113,8 @@ fn a_slow_leader_transfers_leadership_only_to_a_faster_disk() {
     block_on(async {
         wait_for_ids(&cluster).await;
         let leader = cluster.leader().await;
-        let (conn, before) = (cluster.nodes[leader].conn(), term(&cluster, leader).await);
+        let conn = cluster.nodes[leader].conn();
+        let before = term(&cluster, leader).await;
         let stall = delay_syncs(&mut cluster, leader, "700ms");
         conn.put("key", "value").await.unwrap();
         drop(stall);

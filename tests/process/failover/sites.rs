@@ -25,7 +25,8 @@ async fn wait_main_leader(cluster: &Cluster) -> usize {
 async fn lose_sites(cluster: &mut Cluster) {
     cluster.wait_serving().await;
     let leader = wait_main_leader(cluster).await;
-    let (peer, client) = (&cluster.nodes[STANDBY].peer, &cluster.nodes[STANDBY].client);
+    let peer = &cluster.nodes[STANDBY].peer;
+    let client = &cluster.nodes[STANDBY].client;
     let (code, _, error) = cluster.nodes[0].kvctl(&[
         "member",
         "add",

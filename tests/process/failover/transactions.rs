@@ -67,9 +67,11 @@ async fn work(txn: &mut Transaction, worker: u64, round: u64) -> Result<(), Clie
 async fn move_money(cluster: &mut Cluster, has_history: bool) {
     wait_for_ids(cluster).await;
     connect(cluster, SERVING_PATIENCE).put("left", "").await.unwrap();
-    let (is_stopped, commits) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let is_stopped = Arc::new(AtomicBool::new(false));
+    let commits = Arc::new(AtomicU64::new(0));
     let workers = Vec::from_iter((0..4).map(|worker| {
-        let (client, is_stopped) = (connect(cluster, SERVING_PATIENCE), is_stopped.clone());
+        let client = connect(cluster, SERVING_PATIENCE);
+        let is_stopped = is_stopped.clone();
         let commits = commits.clone();
         // Also checks that the future of a transaction is `Send` if its closure borrows.
         tokio::spawn(async move {

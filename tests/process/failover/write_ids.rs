@@ -106,7 +106,8 @@ fn a_late_copy_is_refused_and_apply_ignores_ids() {
     let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
         wait_for_ids(&cluster).await;
-        let (leader, conns) = (cluster.leader().await, cluster.conns());
+        let leader = cluster.leader().await;
+        let conns = cluster.conns();
         let follower = (leader + 1) % 3;
         let (late, after) = new_id(conns[follower].channel(), 1).await;
         assert_eq!(
@@ -160,8 +161,10 @@ fn a_transaction_with_several_attempts_has_the_outcome_of_the_last_one() {
         .start_and_serve();
     block_on(async {
         wait_for_ids(&cluster).await;
-        let (leader, conns) = (cluster.leader().await, cluster.conns());
-        let (conn, followers) = (&conns[leader], [1, 2].map(|i| (leader + i) % 3));
+        let leader = cluster.leader().await;
+        let conns = cluster.conns();
+        let conn = &conns[leader];
+        let followers = [1, 2].map(|i| (leader + i) % 3);
         let last_index = async || conn.status().await.unwrap().last_log_index;
         let wait_beyond = async |log_index| {
             let has_grown = || async {
@@ -226,11 +229,10 @@ fn a_write_whose_response_fails_is_not_repeated() {
         cluster.stop_all();
         cluster.start_all();
         wait_for_ids(&cluster).await;
-        let (output, node) = (cluster.root().join("trace"), &mut cluster.nodes[0]);
-        let (log, injection) = (
-            log_files(&node.dir).pop().unwrap(),
-            "pread64,preadv,preadv2:error=EIO",
-        );
+        let output = cluster.root().join("trace");
+        let node = &mut cluster.nodes[0];
+        let log = log_files(&node.dir).pop().unwrap();
+        let injection = "pread64,preadv,preadv2:error=EIO";
         let tracer = Tracer::inject_into(node.process().pid(), output, injection, &log).unwrap();
         let put = r#"{"key":"<a/key>","prev_kv":true}"#;
         Session::anonymous(node).call("KV/Put", put).await.unwrap_err();

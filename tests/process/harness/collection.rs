@@ -129,7 +129,8 @@ pub async fn fill(cluster: &Cluster, seed: u64, keys: u64, rounds: std::ops::Ran
     let conn = cluster.nodes[cluster.leader().await].conn();
     for round in rounds {
         let puts = (0..keys).map(|n| {
-            let (key, conn) = (fill_key(n), &conn);
+            let key = fill_key(n);
+            let conn = &conn;
             async move { conn.put_surely(&key, fill_value(seed, &key, round)).await }
         });
         futures::future::join_all(puts).await;

@@ -92,7 +92,8 @@ impl Ledger {
     pub async fn violations(&self, cluster: &Cluster) -> Vec<String> {
         cluster.wait_caught_up().await;
         let workloads: [Arc<dyn Workload>; 1] = [Arc::new(self.writes)];
-        let (members, dialer) = (addresses(cluster.started_nodes()), tls::dialer());
+        let members = addresses(cluster.started_nodes());
+        let dialer = tls::dialer();
         let unread = finals::read(&self.recorder, &workloads, &members, Extent::Scans, &dialer).await;
         let report = nezha_checker::check(&self.recorder.history(), &Default::default());
         let mut violations = [unread.unwrap(), report.undecided].concat();

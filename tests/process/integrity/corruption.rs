@@ -161,7 +161,8 @@ fn a_flipped_bit_is_named_and_never_served() {
     // An early value is in a sealed segment, and the last one is in the active segment.
     for n in [3, VALUES - 1] {
         cluster.nodes[at].kill();
-        let (key, right) = (key(n), value(seed, &key(n)));
+        let key = key(n);
+        let right = value(seed, &key);
         let files = log_files(&cluster.nodes[at].dir);
         let mut spot = find(&files, &right).expect("the value must be in the log");
         spot.offset += VALUE_BYTES as u64 / 2;

@@ -19,10 +19,8 @@ fn a_member_with_a_corrupt_last_write_does_not_start() {
     let leader = block_on(cluster.leader());
     let (corrupt, away) = ((leader + 1) % 3, (leader + 2) % 3);
     for pause in [0, 1000] {
-        let (key, value) = (
-            format!("last/{pause}"),
-            format!("acknowledged {pause} ").repeat(20),
-        );
+        let key = format!("last/{pause}");
+        let value = format!("acknowledged {pause} ").repeat(20);
         cluster.nodes[away].kill();
         block_on(async {
             cluster.nodes[leader].conn().put_surely(&key, value.clone()).await;

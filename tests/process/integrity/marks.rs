@@ -30,7 +30,8 @@ async fn start_with_planted_bug() -> Cluster {
 /// Adds a voter. It receives a snapshot if the first member has purged its log.
 async fn add_voter(cluster: &mut Cluster) {
     let at = cluster.describe_joiner();
-    let (conn, node) = (cluster.nodes[0].conn(), &mut cluster.nodes[at]);
+    let conn = cluster.nodes[0].conn();
+    let node = &mut cluster.nodes[at];
     conn.add_member(&node.name, &node.peer, &node.client)
         .await
         .unwrap();

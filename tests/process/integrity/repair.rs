@@ -68,10 +68,8 @@ async fn run_on_all(cluster: &Cluster, args: &[&str]) {
 
 /// Flips a bit in the header, the key or the value of the record of key `n`.
 pub fn flip_record(node: &Node, seed: u64, n: usize, rng: &mut StdRng) {
-    let (files, value) = (
-        [value_files(&node.dir), log_files(&node.dir)].concat(),
-        value(seed, &key(n)),
-    );
+    let files = [value_files(&node.dir), log_files(&node.dir)].concat();
+    let value = value(seed, &key(n));
     let mut spot = find(&files, &value).unwrap();
     if rng.random() {
         spot.offset += rng.random_range(0..value.len() as u64);
@@ -83,7 +81,8 @@ pub fn flip_record(node: &Node, seed: u64, n: usize, rng: &mut StdRng) {
 
 /// Flips a bit in a file of one of the [`KINDS`].
 fn flip_file(node: &Node, kind: &str, rng: &mut StdRng) {
-    let (mut dirs, mut files) = (vec![node.dir.join(".")], Vec::<PathBuf>::new());
+    let mut dirs = vec![node.dir.join(".")];
+    let mut files = Vec::<PathBuf>::new();
     while let Some(dir) = dirs.pop() {
         for path in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
             if path.is_dir() {
@@ -117,7 +116,8 @@ pub async fn wait_intact(cluster: &Cluster, at: usize) {
     eventually("an intact member", SERVING_PATIENCE * 3, || async {
         // kvctl may wait for repairs longer than the harness waits for kvctl.
         let (_, out, err) = cluster.nodes[at].kvctl(&["scrub", "--timeout=45s"]);
-        let (output, members) = (out + &err, members(cluster).await);
+        let output = out + &err;
+        let members = members(cluster).await;
         let has_voters = members.split(' ').count() == 3 && !members.contains('?');
         (has_voters && output.contains("no corruption"))
             .then_some(())
@@ -129,7 +129,8 @@ pub async fn wait_intact(cluster: &Cluster, at: usize) {
 #[test]
 fn all_members_repair_their_records_from_each_other() {
     let seed = seed("all_members_repair_their_records_from_each_other", 1);
-    let (mut cluster, mut rng) = (start(seed, |_| {}), rng(seed, 0));
+    let mut cluster = start(seed, |_| {});
+    let mut rng = rng(seed, 0);
     block_on(async {
         // The first round has records in the log, the second also in value segments.
         for _ in 0..2 {
@@ -163,7 +164,8 @@ fn all_members_repair_their_records_from_each_other() {
 #[test]
 fn a_new_leader_repairs_its_log() {
     let seed = seed("a_new_leader_repairs_its_log", 1);
-    let (mut cluster, mut rng) = (start(seed, |_| {}), rng(seed, 0));
+    let mut cluster = start(seed, |_| {});
+    let mut rng = rng(seed, 0);
     block_on(async {
         let at = (cluster.leader().await + 1) % 3;
         let node = &cluster.nodes[at];
@@ -189,7 +191,8 @@ fn a_new_leader_repairs_its_log() {
 #[test]
 fn a_leader_repairs_an_entry_that_a_lagging_member_needs() {
     let seed = seed("a_leader_repairs_an_entry_that_a_lagging_member_needs", 1);
-    let (mut cluster, mut rng) = (start(seed, |_| {}), rng(seed, 0));
+    let mut cluster = start(seed, |_| {});
+    let mut rng = rng(seed, 0);
     block_on(async {
         cluster.transfer_leader(0, 0).await;
         cluster.wait_caught_up().await;
@@ -246,7 +249,8 @@ fn corrupt_garbage_in_the_active_segment_does_not_block_the_last_follower() {
 
 #[test]
 fn a_member_with_a_corrupt_identity_replaces_only_data_of_its_cluster() {
-    let (mut cluster, mut rng) = (describe(3, 3).start_and_serve(), rng(1, 0));
+    let mut cluster = describe(3, 3).start_and_serve();
+    let mut rng = rng(1, 0);
     let mut foreign = describe(2, 2).start_and_serve();
     foreign.kill_all();
     block_on(async {
@@ -281,7 +285,8 @@ fn a_member_stops_on_a_signal_during_its_automatic_restart() {
 #[test]
 fn a_lost_value_is_named_and_a_write_ends_the_problem() {
     let seed = seed("a_lost_value_is_named_and_a_write_ends_the_problem", 1);
-    let (mut cluster, mut rng) = (start(seed, |_| {}), rng(seed, 0));
+    let mut cluster = start(seed, |_| {});
+    let mut rng = rng(seed, 0);
     block_on(async {
         run_on_all(&cluster, &["gc", "pause"]).await;
         for node in &cluster.nodes {
@@ -314,7 +319,8 @@ fn a_lost_value_is_named_and_a_write_ends_the_problem() {
 #[test]
 fn a_member_survives_a_flipped_bit_in_any_file() {
     let seed = seed("a_member_survives_a_flipped_bit_in_any_file", 1);
-    let (mut cluster, mut rng) = (start(seed, |cluster| automate(cluster, 3)), rng(seed, 0));
+    let mut cluster = start(seed, |cluster| automate(cluster, 3));
+    let mut rng = rng(seed, 0);
     let mut cases = Vec::from_iter(KINDS.iter().flat_map(|kind| [(kind, false), (kind, true)]));
     cases.shuffle(&mut rng);
     if std::env::var_os("NEZHA_TEST_ALL").is_none() {
@@ -352,7 +358,8 @@ fn a_member_survives_a_flipped_bit_in_any_file() {
 #[test]
 fn a_member_replaces_itself_only_while_the_others_are_intact() {
     let seed = seed("a_member_replaces_itself_only_while_the_others_are_intact", 1);
-    let (mut cluster, mut rng) = (start(seed, |cluster| automate(cluster, 3)), rng(seed, 0));
+    let mut cluster = start(seed, |cluster| automate(cluster, 3));
+    let mut rng = rng(seed, 0);
     block_on(async {
         cluster.transfer_leader(0, 0).await;
         let other = cluster.nodes[1].conn();

@@ -23,13 +23,15 @@ fn a_full_follower_delays_its_repair_but_no_backup() {
     block_on(async {
         cluster.transfer_leader(0, 0).await;
         cluster.purge_all().await;
-        let (node, spare) = (&cluster.nodes[2], disk.path().join("spare"));
+        let node = &cluster.nodes[2];
+        let spare = disk.path().join("spare");
         std::fs::write(&spare, vec![1; 1600 << 10]).unwrap();
         disk.fill().unwrap();
         std::fs::write(spare, []).unwrap();
         wait_logged(node, "disk almost full").await;
         flip_record(node, seed, 0, &mut rng(seed, 0));
-        let (leader, follower) = (cluster.nodes[0].conn(), node.conn());
+        let leader = cluster.nodes[0].conn();
+        let follower = node.conn();
         assert!(retry("a read", || follower.get_stale(key(0))).await.value == value(seed, &key(0)));
         wait_logged(node, "repair failed").await;
         assert!(

@@ -107,7 +107,8 @@ impl OpenResponse {
     /// missing.
     async fn finish(mut self, mut receive: impl FnMut(&[u8])) -> (Status, usize) {
         self.first.advance(1);
-        let (mut missing, mut data) = (self.first.get_u32() as usize, self.first);
+        let mut missing = self.first.get_u32() as usize;
+        let mut data = self.first;
         loop {
             receive(&data);
             missing -= data.len();
@@ -279,7 +280,8 @@ fn a_follower_sends_a_large_range_only_with_all_acknowledged_writes() {
     let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
         let leader = cluster.leader().await;
-        let (conn, follower) = (cluster.nodes[leader].conn(), (leader + 1) % 3);
+        let conn = cluster.nodes[leader].conn();
+        let follower = (leader + 1) % 3;
         fill(&conn, 4, |_| 1 << 20).await;
         cluster.wait_caught_up().await;
         let _slow_disk = slow_down(&mut cluster, follower, Duration::from_millis(500));

@@ -107,7 +107,8 @@ fn a_follower_forwards_to_the_leader_when_its_name_is_right_again() {
         let leader = cluster.leader().await;
         let (follower, other) = (&cluster.nodes[(leader + 1) % 3], &cluster.nodes[(leader + 2) % 3]);
         // Large messages have their own connection, which is not open yet.
-        let (conn, value) = (follower.conn(), "v".repeat(100 << 10));
+        let conn = follower.conn();
+        let value = "v".repeat(100 << 10);
         names[leader].point_to(&other.peer);
         let status = conn.put("key", value.clone()).await.unwrap_err();
         assert_eq!(status.code(), tonic::Code::Unavailable, "{status}");

@@ -222,7 +222,8 @@ fn a_learner_is_not_ready_and_blocks_a_replacement() {
     (0..3).for_each(|i| cluster.nodes[i].start());
     block_on(async {
         cluster.wait_serving().await;
-        let (leader, absent) = (cluster.nodes[cluster.leader().await].conn(), &cluster.nodes[3]);
+        let leader = cluster.nodes[cluster.leader().await].conn();
+        let absent = &cluster.nodes[3];
         leader
             .add_member("absent", &absent.peer, &absent.client)
             .await
@@ -388,7 +389,8 @@ fn an_unfinished_join_and_a_lost_disk_do_not_block_each_other() {
     block_on(async {
         cluster.wait_serving().await;
         cluster.wait_caught_up().await;
-        let (leader, new) = (cluster.nodes[cluster.leader().await].conn(), &cluster.nodes[3]);
+        let leader = cluster.nodes[cluster.leader().await].conn();
+        let new = &cluster.nodes[3];
         leader.add_member("m-3", &new.peer, &new.client).await.unwrap();
         wipe(&mut cluster.nodes[2]);
         cluster.nodes[3].start();

@@ -20,10 +20,8 @@ fn an_added_member_prevents_a_new_cluster() {
     let mut cluster = Cluster::serving(2);
     let added = cluster.describe_joiner();
     block_on(async {
-        let (leader, new) = (
-            cluster.nodes[cluster.leader().await].conn(),
-            &cluster.nodes[added],
-        );
+        let leader = cluster.nodes[cluster.leader().await].conn();
+        let new = &cluster.nodes[added];
         leader
             .add_member(&new.name, &new.peer, &new.client)
             .await
@@ -37,7 +35,8 @@ fn an_added_member_prevents_a_new_cluster() {
             is_recorded.then_some(()).ok_or(String::new())
         })
         .await;
-        let (first_id, caller) = (cluster_id(&cluster, 0).await, cluster.nodes[added].peer.clone());
+        let first_id = cluster_id(&cluster, 0).await;
+        let caller = cluster.nodes[added].peer.clone();
         (0..2).for_each(|i| wipe(&mut cluster.nodes[i]));
         cluster.nodes[1].start();
         wait_logged(&cluster.nodes[1], &format!("the member at {caller} has data")).await;

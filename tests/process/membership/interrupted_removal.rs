@@ -14,7 +14,8 @@ async fn interrupt_removal(cluster: &mut Cluster) {
     cluster.wait_caught_up().await;
     let before = cluster.status(1).await.last_log_index;
     // The removal cannot be committed without the second member.
-    let (pid, trace) = (cluster.nodes[1].process().pid(), cluster.root().join("trace"));
+    let pid = cluster.nodes[1].process().pid();
+    let trace = cluster.root().join("trace");
     let slow_disk = Tracer::attach(pid, trace, &["fdatasync:delay_enter=60000000"]).unwrap();
     let leader = cluster.nodes[0].conn().patience(Duration::from_secs(3));
     // Retry, because the leader refuses the removal if a member responds too slowly.
@@ -54,7 +55,8 @@ fn the_next_change_completes_it() {
     let added = cluster.describe_joiner();
     block_on(async {
         interrupt_removal(&mut cluster).await;
-        let (conn, new) = (cluster.nodes[0].conn(), &cluster.nodes[added]);
+        let conn = cluster.nodes[0].conn();
+        let new = &cluster.nodes[added];
         eventually("a new learner", SERVING_PATIENCE, || async {
             match conn.add_member(&new.name, &new.peer, &new.client).await {
                 Err(status) if status.code() != tonic::Code::AlreadyExists => Err(status.to_string()),

@@ -111,7 +111,9 @@ async fn add_while_one_is_down(cluster: &mut Cluster) -> (usize, usize, usize) {
     cluster.nodes[down].stop();
     let at = cluster.describe_joiner();
     let node = &cluster.nodes[at];
-    let (name, peer, client) = (node.name.clone(), node.peer.clone(), node.client.clone());
+    let name = node.name.clone();
+    let peer = node.peer.clone();
+    let client = node.client.clone();
     let conn = cluster.nodes[leader].conn();
     conn.add_member(&name, &peer, &client).await.unwrap();
     cluster.nodes[at].start();

@@ -23,7 +23,8 @@ async fn start_next_build(cluster: &mut Cluster, i: usize) {
 }
 
 fn assert_old_build_refuses(node: &mut Node, what: &str, level: u32) {
-    (node.program, node.env) = (kvd(), Vec::new());
+    node.program = kvd();
+    node.env = Vec::new();
     node.start();
     let (code, log) = node.ends();
     assert!(
@@ -35,7 +36,8 @@ fn assert_old_build_refuses(node: &mut Node, what: &str, level: u32) {
 
 async fn add_learner(cluster: &mut Cluster) -> usize {
     let at = cluster.describe_joiner();
-    let (conn, node) = (cluster.nodes[0].conn(), &cluster.nodes[at]);
+    let conn = cluster.nodes[0].conn();
+    let node = &cluster.nodes[at];
     conn.add_member(&node.name, &node.peer, &node.client)
         .await
         .unwrap();

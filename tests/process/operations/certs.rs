@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use futures::future::join_all;
 use nezha_jepsen::cluster::programs::{kvd, run};
 use nezha_jepsen::cluster::{Cluster, block_on, eventually, tls};
-use nezha_transport::{Authority, ConnectorOptions, Http2Stream, TlsConnector};
+use nezha_transport::{Authority, CertificateFiles, ConnectorOptions, Http2Stream, TlsConnector};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -41,10 +41,7 @@ fn printed<'a>(out: &'a str, holder: &str) -> Vec<&'a str> {
 async fn connect(address: &str, dir: &Path, name: &str) -> std::io::Result<Http2Stream> {
     let connector = TlsConnector::new(ConnectorOptions {
         trusted_ca_file: Some(dir.join("ca.pem")),
-        client_cert: Some((
-            dir.join(format!("{name}.pem")),
-            dir.join(format!("{name}-key.pem")),
-        )),
+        client_cert: Some(CertificateFiles::in_dir(dir, name)),
         ..ConnectorOptions::default()
     })?;
     connector
@@ -160,7 +157,8 @@ fn a_peer_port_beyond_loopback_needs_certificates_or_insecure() {
 #[test]
 fn each_port_closes_unfinished_handshakes_and_connections_with_invalid_certificates() {
     let cluster = Cluster::new(1);
-    let (dir, ca) = (&cluster.root().to_owned(), tls::certificates().unwrap().ca());
+    let dir = &cluster.root().to_owned();
+    let ca = tls::certificates().unwrap().ca();
     let (trusted, list) = (dir.join("ca.pem"), dir.join("list.pem"));
     let removed = Authority::new("removed CA").unwrap();
     std::fs::write(&trusted, ca.pem() + &removed.pem()).unwrap();
@@ -226,9 +224,10 @@ fn each_port_closes_unfinished_handshakes_and_connections_with_invalid_certifica
 #[test]
 fn the_leader_stops_replicating_to_a_member_with_a_revoked_certificate() {
     let mut cluster = Cluster::new(3).steady();
-    let (ca, list) = (tls::certificates().unwrap().ca(), cluster.root().join("list.pem"));
+    let ca = tls::certificates().unwrap().ca();
+    let list = cluster.root().join("list.pem");
     let revoked = ca.issue("n3", &[host(&cluster.nodes[2].peer)]).unwrap();
-    let (cert, key) = revoked.write(cluster.root(), "revoked").unwrap();
+    let CertificateFiles { cert, key } = revoked.write(cluster.root(), "revoked").unwrap();
     ca.revoke(&[], &list).unwrap();
     for (i, option, file) in [
         (0, "crl", &list),

@@ -50,8 +50,10 @@ fn the_series_of_the_mixin_exist_and_move() {
     let mut cluster = Cluster::new(3).steady().plaintext().start_and_serve();
     block_on(async {
         let at = cluster.leader().await;
-        let (leader, follower) = (&cluster.nodes[at], &cluster.nodes[(at + 1) % 3]);
-        let (of_leader, of_follower) = (scrape(leader).await, scrape(follower).await);
+        let leader = &cluster.nodes[at];
+        let follower = &cluster.nodes[(at + 1) % 3];
+        let of_leader = scrape(leader).await;
+        let of_follower = scrape(follower).await;
         put(follower).await.unwrap();
         for (node, before) in [(leader, &of_leader), (follower, &of_follower)] {
             for name in [

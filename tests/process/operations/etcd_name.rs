@@ -12,7 +12,8 @@ const WRONG_DIRECTORY: i32 = 13;
 
 /// Starts the first member of `cluster` alone. Each start has its own log.
 fn start(cluster: &Cluster, log: &str) -> Process {
-    let (node, program) = (&cluster.nodes[0], cluster.root().join("etcd"));
+    let node = &cluster.nodes[0];
+    let program = cluster.root().join("etcd");
     let _ = std::os::unix::fs::symlink(kvd(), &program);
     let flags = [
         format!("--data-dir={}", node.dir.display()),
@@ -42,7 +43,8 @@ fn assert_refuses(mut process: Process, text: &str) {
 #[test]
 fn a_member_that_was_erased_as_in_etcd_does_not_start() {
     let cluster = Cluster::new(1).plaintext();
-    let (mut first, dir) = (start(&cluster, "first.log"), &cluster.nodes[0].dir);
+    let mut first = start(&cluster, "first.log");
+    let dir = &cluster.nodes[0].dir;
     block_on(wait_ready(&first));
     first.kill().unwrap();
     std::fs::remove_file(dir.join("member")).unwrap();
@@ -67,7 +69,8 @@ fn the_advice_for_lost_data_names_the_flags_of_etcd() {
 #[test]
 fn a_new_cluster_stops_if_a_member_of_etcd_calls() {
     let cluster = Cluster::new(1).plaintext();
-    let (first, url) = (start(&cluster, "first.log"), "http://192.0.2.1:2380");
+    let first = start(&cluster, "first.log");
+    let url = "http://192.0.2.1:2380";
     let _connection = block_on(async {
         wait_ready(&first).await;
         let mut peer = tokio::net::TcpStream::connect(&cluster.nodes[0].peer)

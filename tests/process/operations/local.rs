@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use nezha_client::{ConnectorOptions, Dialer};
+use nezha_client::{CertificateFiles, ConnectorOptions, Dialer};
 use nezha_jepsen::cluster::process::Process;
 use nezha_jepsen::cluster::programs::{kvd, program, run};
 use nezha_jepsen::cluster::{Conn, block_on, eventually};
@@ -177,7 +177,10 @@ fn the_client_certificate_does_not_open_the_peer_port() {
         let dialer = eventually("the certificates", PATIENCE, || async {
             let options = ConnectorOptions {
                 trusted_ca_file: Some(file("ca.pem")),
-                client_cert: Some((file("client.pem"), file("client-key.pem"))),
+                client_cert: Some(CertificateFiles {
+                    cert: file("client.pem"),
+                    key: file("client-key.pem"),
+                }),
                 ..ConnectorOptions::default()
             };
             Dialer::with_tls_options(options).map_err(|error| error.to_string())
@@ -235,7 +238,8 @@ fn a_temporary_cluster_ends_at_once_if_a_node_cannot_start() {
     let root = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = taken.local_addr().unwrap().port().to_string();
-    let (tmpdir, kvd) = (format!("TMPDIR={}", root.path().display()), kvd());
+    let tmpdir = format!("TMPDIR={}", root.path().display());
+    let kvd = kvd();
     let args = [
         &tmpdir,
         kvd.to_str().unwrap(),

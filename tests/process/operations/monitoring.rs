@@ -179,10 +179,8 @@ fn a_slow_commit_is_reported_with_the_slow_members() {
         let mut tracers = Vec::new();
         for i in (0..3).filter(|i| *i != leader) {
             let log = log_files(&cluster.nodes[i].dir).pop().expect("a log file");
-            let (pid, output) = (
-                cluster.nodes[i].process().pid(),
-                cluster.root().join(format!("trace{i}")),
-            );
+            let pid = cluster.nodes[i].process().pid();
+            let output = cluster.root().join(format!("trace{i}"));
             let delay = "fdatasync:delay_enter=12000000";
             tracers.push(Tracer::inject_into(pid, output, delay, &log).unwrap());
         }

@@ -39,8 +39,10 @@ fn files_with_data_are_private_to_their_user() {
         .chain(&WITHOUT_UMASK)
         .map(ToString::to_string)
         .collect();
-    let (dir, output) = (cluster.nodes[0].dir.clone(), cluster.root().join("value"));
-    let (kvctl, endpoint) = (program("kvctl"), cluster.nodes[0].client.clone());
+    let dir = cluster.nodes[0].dir.clone();
+    let output = cluster.root().join("value");
+    let kvctl = program("kvctl");
+    let endpoint = cluster.nodes[0].client.clone();
     let mut shared_after_a_start = || {
         cluster.start_all();
         block_on(async {

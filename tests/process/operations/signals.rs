@@ -36,7 +36,8 @@ fn kvd_stops_after_an_early_signal() {
 fn kvctl_stops_after_an_early_signal() {
     // The node is not started, so that each command waits for it.
     let cluster = Cluster::new(1);
-    let (kvctl, target) = (program("kvctl"), cluster.root().join("backup"));
+    let kvctl = program("kvctl");
+    let target = cluster.root().join("backup");
     let prefix = [kvctl.to_str().unwrap(), "--endpoints", &cluster.nodes[0].client];
     for (args, signal, expected) in [
         (&["get", "k", "--timeout=1h"][..], Signal::INT, 130),

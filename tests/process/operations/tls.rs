@@ -14,7 +14,7 @@ use nezha_api::v1::Consistency;
 use nezha_client::{Client, ClientOptions, ConnectorOptions, Dialer};
 use nezha_jepsen::cluster::programs::{program, run};
 use nezha_jepsen::cluster::{Cluster, Node, block_on, eventually, tls};
-use nezha_transport::{Authority, ClusterCertificates, IssuedCertificate};
+use nezha_transport::{Authority, CertificateFiles, ClusterCertificates, IssuedCertificate};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
@@ -47,7 +47,8 @@ fn connect(address: &str, dialer: &Dialer) -> Channel {
 #[test]
 fn each_port_rejects_invalid_certificates_with_the_cause() {
     let mut cluster = Cluster::new(1);
-    let (ca, dir) = (certificates().ca(), cluster.root().to_owned());
+    let ca = certificates().ca();
+    let dir = cluster.root().to_owned();
     let revoked = ca.issue("revoked", &[]).unwrap();
     let list = dir.join("revoked.pem");
     ca.revoke(&[&revoked], &list).unwrap();
@@ -88,10 +89,8 @@ fn each_port_rejects_invalid_certificates_with_the_cause() {
         });
         // kvctl prints the cause, and knows that nothing was written.
         let mut args = vec!["--endpoints", &node.client, "--timeout", "2s"];
-        let files = options.client_cert.unwrap_or_default();
-        let (cert, key) = (files.0.display().to_string(), files.1.display().to_string());
-        if certificate.is_some() {
-            args.extend(["--cert", &cert, "--key", &key]);
+        if let Some(CertificateFiles { cert, key }) = &options.client_cert {
+            args.extend(["--cert", cert.to_str().unwrap(), "--key", key.to_str().unwrap()]);
         }
         args.extend(["put", "key", "value"]);
         let (code, _, err) = kvctl(certificate.is_none(), &args);
@@ -126,7 +125,8 @@ fn kvctl(anonymous: bool, args: &[&str]) -> (i32, String, String) {
 
 #[test]
 fn a_side_without_tls_gets_an_error_with_the_next_step() {
-    let (secure, plaintext) = (Cluster::serving(1), Cluster::new(1).plaintext().start_and_serve());
+    let secure = Cluster::serving(1);
+    let plaintext = Cluster::new(1).plaintext().start_and_serve();
     let put = |endpoint: &str, tls: bool| {
         let unset = "unset KVCTL_CACERT KVCTL_CERT KVCTL_KEY; ";
         let line = format!(
@@ -180,7 +180,7 @@ fn the_status_names_members_that_cannot_reach_each_other() {
     let yesterday = SystemTime::now() - Duration::from_secs(24 * 3600);
     let (host, _) = cluster.nodes[2].peer.rsplit_once(':').unwrap();
     let expired = certificates().ca().issue_until("n3", &[host], yesterday).unwrap();
-    let (cert, key) = expired.write(cluster.root(), "expired").unwrap();
+    let CertificateFiles { cert, key } = expired.write(cluster.root(), "expired").unwrap();
     cluster.nodes[2].kill();
     cluster.nodes[2].extra = vec![
         format!("--peer-cert-file={}", cert.display()),
@@ -300,7 +300,8 @@ fn a_member_of_another_cluster_with_the_same_ca_is_rejected() {
     let mut cluster = Cluster::serving(1);
     let mut other = Cluster::new(1);
     // Its list contains a member of the first cluster.
-    let (own, foreign) = (other.nodes[0].peer.clone(), cluster.nodes[0].peer.clone());
+    let own = other.nodes[0].peer.clone();
+    let foreign = cluster.nodes[0].peer.clone();
     other.nodes[0].name = "n2".into();
     other.nodes[0].origin = vec!["--initial-cluster".into(), format!("n1={foreign},n2={own}")];
     other.nodes[0].start();

@@ -174,7 +174,8 @@ impl UnwrittenBuffers<'_, '_> {
             filled += len;
             self.used += len;
             if self.used == first.len() {
-                (self.bufs, self.used) = (others, 0);
+                self.bufs = others;
+                self.used = 0;
             }
         }
         piece

@@ -45,8 +45,16 @@ struct LocatedEntries {
 /// Entries to read from one segment.
 struct OnDisk {
     entries: SegmentRange,
-    /// If this is the active segment: the offsets of the frames, and the end of the last durable group.
-    active: Option<(Vec<u64>, u64)>,
+    /// `None` for a sealed segment, which has its own offset table.
+    active: Option<ActiveFrames>,
+}
+
+/// Where entries are in the active segment.
+struct ActiveFrames {
+    /// The offset of the frame of each entry.
+    offsets: Vec<u64>,
+    /// The end of the last durable group.
+    durable_end: u64,
 }
 
 impl Log {
@@ -108,7 +116,8 @@ impl Log {
                 left = left.saturating_sub(entry.encoded_len());
                 entries.push(entry);
             }
-            (next, previous) = (chunk.end, chunk.last);
+            next = chunk.end;
+            previous = chunk.last;
         }
         check_consecutive(entries.iter().map(|entry| entry.log_id), range.start);
         Ok(entries)
@@ -180,7 +189,8 @@ impl Log {
                     return Ok(entries);
                 }
             }
-            (next, previous) = (chunk.end, chunk.last);
+            next = chunk.end;
+            previous = chunk.last;
         }
         Ok(entries)
     }
@@ -219,7 +229,10 @@ impl Log {
             entries,
             active: (entries.segment == state.active.segment).then(|| {
                 let offsets = (entries.first..=entries.last).filter_map(|index| state.active.offset(index));
-                (offsets.map(u64::from).collect(), state.active_bytes)
+                ActiveFrames {
+                    offsets: offsets.map(u64::from).collect(),
+                    durable_end: state.active_bytes,
+                }
             }),
         });
         let mut chunk = LocatedEntries {
@@ -245,7 +258,7 @@ impl Log {
     fn frame_reader(&self, part: &OnDisk) -> Result<FrameReader, Error> {
         let segment = part.entries.segment;
         let end = match &part.active {
-            Some((_, end)) => *end,
+            Some(active) => active.durable_end,
             None => self.shared.files.offset_table(segment)?.end,
         };
         Ok(FrameReader::new(self.shared.files.file(segment)?, segment, end))
@@ -253,7 +266,7 @@ impl Log {
 
     fn frame_offsets(&self, part: &OnDisk) -> Result<Vec<u64>, Error> {
         let SegmentRange { segment, first, last } = part.entries;
-        if let Some((offsets, _)) = &part.active {
+        if let Some(ActiveFrames { offsets, .. }) = &part.active {
             assert_eq!(
                 offsets.len() as u64,
                 last - first + 1,

@@ -146,7 +146,8 @@ async fn write_chains(
         .last_log_header()
         .filter(|last| last.end.cluster_id == cluster_id);
     let mut continued = last.cloned();
-    let running = (catalog.running_ms(), Instant::now());
+    let earlier_running_ms = catalog.running_ms();
+    let started = Instant::now();
     drop(catalog);
     loop {
         let (event, header) = match continued.take() {
@@ -160,7 +161,8 @@ async fn write_chains(
         let chain = Chain {
             context,
             args,
-            running,
+            earlier_running_ms,
+            started,
             jumps: RefCell::new(Jumps::new(&header)),
             name: header.chain,
             end: Cell::new(header.end),
@@ -241,8 +243,9 @@ struct Chain<'a> {
     oldest_restorable_ms: Cell<u64>,
     /// Size of the log after the last snapshot, before compression. A restore needs this disk space.
     log_bytes: Cell<u64>,
-    /// [`Header::running_ms`] at an instant.
-    running: (u64, Instant),
+    /// [`Header::running_ms`] at the time `started`.
+    earlier_running_ms: u64,
+    started: Instant,
     jumps: RefCell<Jumps>,
     listed: Cell<Option<ListedFiles>>,
     copying_snapshot: Mutex<()>,
@@ -251,7 +254,7 @@ struct Chain<'a> {
 
 impl Chain<'_> {
     fn running_ms(&self) -> u64 {
-        self.running.0 + self.running.1.elapsed().as_millis() as u64
+        self.earlier_running_ms + self.started.elapsed().as_millis() as u64
     }
 
     /// Returns when no member has the next log entry.

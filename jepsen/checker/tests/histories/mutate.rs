@@ -273,7 +273,8 @@ fn too_early(made: &Made, rng: &mut StdRng) -> Option<History> {
         if first.revision < second.revision && began > 2 {
             let mut history = made.history.clone();
             let moved = &mut history.operations[second.operation];
-            (moved.invoked, moved.ended) = (began - 2, Some(began - 1));
+            moved.invoked = began - 2;
+            moved.ended = Some(began - 1);
             moved.process = 1 << 40;
             history.sort();
             return Some(history);

@@ -75,7 +75,8 @@ pub fn stitched(made: &Made, rng: &mut StdRng) -> Option<History> {
     let old = effect.before.clone()?;
     let mut history = made.history.clone();
     let row = &mut rows_mut(&mut history, position)[place];
-    (row.value, row.stamp) = (old.value, old.stamp);
+    row.value = old.value;
+    row.stamp = old.stamp;
     // The checkers must also detect it without the reported revision.
     if rng.random_bool(0.5)
         && let Outcome::Ok {

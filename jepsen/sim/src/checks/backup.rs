@@ -59,7 +59,8 @@ impl Chain {
 
 /// Copies the state of the cluster until `stop` is set.
 pub async fn copy(members: &[String], seed: u64, slowdown: u32, stop: &AtomicBool) -> Vec<Chain> {
-    let (mut rng, mut chains) = (StdRng::seed_from_u64(seed), Vec::new());
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut chains = Vec::new();
     let connect =
         |name: &String| Client::new(channel_to_machine(name)).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let clients = Vec::from_iter(members.iter().map(connect));
@@ -91,7 +92,8 @@ async fn copy_snapshot(mut client: Client) -> Option<Chain> {
         ..Chain::default()
     };
     while chain.state_hash.is_empty() {
-        let (transfer_id, offset) = (first.transfer_id, chain.snapshot.len() as u64);
+        let transfer_id = first.transfer_id;
+        let offset = chain.snapshot.len() as u64;
         let next = client
             .read_snapshot(ReadSnapshotRequest { transfer_id, offset })
             .await
@@ -111,7 +113,9 @@ async fn copy_log(mut client: Client, chain: &mut Chain) -> Option<()> {
         .ok()?
         .into_inner();
     let end = position.log_bytes.and(position.position)?;
-    let (mut entries, mut first_index, last_index) = (Vec::new(), chain.end.index + 1, end.index);
+    let mut entries = Vec::new();
+    let mut first_index = chain.end.index + 1;
+    let last_index = end.index;
     while first_index <= last_index {
         let read = client
             .read_log(ReadLogRequest {
@@ -148,12 +152,10 @@ fn open(fs: &CrashFs, engine: Arc<MapEngine>) -> Result<OfflineStore> {
 
 /// Restores the end or a random revision of `chain`, cuts the power, and compares the store with the model.
 pub fn check_restore(chain: Chain, model: &Model, rng: &mut StdRng) -> Result<()> {
-    let (fs, engine, start, end) = (
-        CrashFs::new(),
-        Arc::<MapEngine>::default(),
-        chain.start,
-        chain.end,
-    );
+    let fs = CrashFs::new();
+    let engine = Arc::<MapEngine>::default();
+    let start = chain.start;
+    let end = chain.end;
     let mut restored = open(&fs, engine.clone())?;
     let mut incoming = restored.store.begin_install()?;
     incoming.write_all(&chain.snapshot)?;

@@ -263,7 +263,8 @@ impl Invariants {
         if applied != self.model.applied() {
             return;
         }
-        let (users, expected) = (Users::of(store), self.model.users_at(applied));
+        let users = Users::of(store);
+        let expected = self.model.users_at(applied);
         violations.unless(users == *expected, || {
             format!("R26: {users:?} instead of {expected:?} at applied index {applied}")
         });

@@ -32,7 +32,8 @@ pub async fn hold(members: Vec<String>, signals: Arc<Signals>) -> Result<(), Str
     let connect = |name: &String| LeaseClient::new(channel_to_machine(name));
     let clients: Vec<LeaseClient<Channel>> = members.iter().map(connect).collect();
     let grants = stream::iter(1..=LEASES).map(|id| {
-        let (mut client, ttl) = (clients[0].clone(), TTL.as_secs().cast_signed());
+        let mut client = clients[0].clone();
+        let ttl = TTL.as_secs().cast_signed();
         async move { client.lease_grant(LeaseGrantRequest { ttl, id }).await.map(drop) }
     });
     let granted = grants
@@ -42,12 +43,14 @@ pub async fn hold(members: Vec<String>, signals: Arc<Signals>) -> Result<(), Str
     granted.map_err(|status| format!("R23: a grant failed: {status}"))?;
     let mut member = 0;
     loop {
-        let (began, is_last) = (Instant::now(), signals.stop.load(Ordering::Relaxed));
+        let began = Instant::now();
+        let is_last = signals.stop.load(Ordering::Relaxed);
         match renew_all(clients[member].clone(), &signals).await {
             Round::Renewed if is_last => return Ok(()),
             Round::Renewed => sleep_until(began + INTERVAL).await,
             Round::Expired(id) => {
-                let (name, time) = (&members[member], turmoil::sim_elapsed().unwrap_or_default());
+                let name = &members[member];
+                let time = turmoil::sim_elapsed().unwrap_or_default();
                 return Err(format!(
                     "R23: lease {id} of {LEASES} has expired although its client renews it, on {name} at \
                      {time:.3?}"

@@ -24,7 +24,8 @@ pub fn compare(
     rng: &mut StdRng,
 ) -> Result<Option<String>, StoreError> {
     let revision = rng.random_range(view.state().compacted().max(1)..=view.state().revision);
-    let (mut reader, mut scanned) = (HistoryReader::new(view), BTreeMap::new());
+    let mut reader = HistoryReader::new(view);
+    let mut scanned = BTreeMap::new();
     let all = ScanRange {
         reverse: rng.random(),
         ..ScanRange::all()

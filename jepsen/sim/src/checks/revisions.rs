@@ -129,7 +129,8 @@ pub async fn check(host: Arc<Host>, seed: u64, signals: Arc<Signals>) -> Result<
     while !signals.stop.load(Ordering::Relaxed) {
         sleep(Duration::from_millis(rng.random_range(PAUSE_MS))).await;
         let [first, second] = [(); 2].map(|()| *CALLS.choose(&mut rng).expect("the list is not empty"));
-        let (began, interruptions) = (host.uptime(), host.interruptions());
+        let began = host.uptime();
+        let interruptions = host.interruptions();
         let pair = async { Some((client.revision(first).await?, client.revision(second).await?)) };
         let Ok(Some((before, after))) = timeout(TIMEOUT, pair).await else {
             continue;

@@ -73,7 +73,8 @@ struct Admin {
 impl Admin {
     /// Adds the user with its permission, and returns its token.
     async fn grant(&mut self) -> Result<String, Status> {
-        let (client, name) = (&mut self.client, || self.name.clone());
+        let client = &mut self.client;
+        let name = || self.name.clone();
         let user = AuthUserAddRequest {
             name: name(),
             hashed_password: hash(PASSWORD),
@@ -89,7 +90,9 @@ impl Admin {
         client
             .role_grant_permission(AuthRoleGrantPermissionRequest { name: name(), perm })
             .await?;
-        let (user, role, password) = (name(), name(), PASSWORD.into());
+        let user = name();
+        let role = name();
+        let password = PASSWORD.into();
         client
             .user_grant_role(AuthUserGrantRoleRequest { user, role })
             .await?;
@@ -103,7 +106,9 @@ impl Admin {
     }
 
     async fn revoke(&mut self, revocation: Revocation) -> Result<(), Status> {
-        let (client, name, role) = (&mut self.client, self.name.clone(), self.name.clone());
+        let client = &mut self.client;
+        let name = self.name.clone();
+        let role = self.name.clone();
         match revocation {
             Revocation::RevokePermission => {
                 let (key, range_end) = (ABSENT_KEY.into(), "".into());
@@ -148,7 +153,8 @@ async fn access(channel: Channel, token: &str, writes: bool, limit: Duration) ->
     let mut kv = KvServiceClient::with_interceptor(channel, Token(token));
     let call = async {
         if writes {
-            let (key, precondition) = (ABSENT_KEY.into(), None);
+            let key = ABSENT_KEY.into();
+            let precondition = None;
             return kv.delete(DeleteRequest { key, precondition }).await.map(drop);
         }
         let get = GetRequest {
@@ -193,7 +199,8 @@ pub async fn check(
             )
         };
         let violation = |member: usize, what: &str| {
-            let (name, time) = (&members[member], turmoil::sim_elapsed().unwrap_or_default());
+            let name = &members[member];
+            let time = turmoil::sim_elapsed().unwrap_or_default();
             Err(format!(
                 "R26: {name} has {what} (user{round}, write: {writes}), at {time:.3?}"
             ))

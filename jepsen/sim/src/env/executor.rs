@@ -193,7 +193,8 @@ impl Drop for ThreadHandle {
 
 impl SimulatedExecutor for Executor {
     fn spawn_blocking(&self, work: Work) -> BoxFuture<'static, ()> {
-        let (delay, sync) = (self.delay(), self.sync);
+        let delay = self.delay();
+        let sync = self.sync;
         let task = tokio::spawn(async move {
             sleep(delay).await;
             DEFERRED_SYNCS.set(0);
@@ -252,7 +253,8 @@ impl SimulatedExecutor for Executor {
     fn spawn_loop(&self, mut step: Box<dyn FnMut() -> ControlFlow<()> + Send>) {
         // Its own generator, so that the number of rounds does not change the delays of other work.
         let mut rng = StdRng::seed_from_u64(self.shared().rng.random());
-        let (sync, shared) = (self.sync, self.shared.clone());
+        let sync = self.sync;
+        let shared = self.shared.clone();
         // Runs one round. Returns the pause before the next one, if there is one.
         let mut round = move || {
             let disk = shared.lock().disk;

@@ -328,7 +328,8 @@ impl Host {
     pub fn corrupt_last_write(&self) -> Option<String> {
         let state = &mut *self.state();
         let dir = Path::new("/data/log");
-        let (mut last, mut is_torn) = (None, false);
+        let mut last = None;
+        let mut is_torn = false;
         let mut visit = |item| match item {
             Item::Segment { .. } => last = None,
             Item::Group(group) => last = Some(group),

@@ -141,7 +141,8 @@ impl IsolatedCluster {
     pub fn disk_errors(&mut self, i: usize) -> Result<()> {
         let running = self.is_running(i)?;
         self.kill(i)?;
-        let (root, mib) = (self.disks.clone(), self.spec.disk_mib);
+        let root = self.disks.clone();
+        let mib = self.spec.disk_mib;
         let member = self.member_mut(i)?;
         let name = member.next_disk(i);
         if let Some(Disk::Working(sound)) = &member.disk {

@@ -209,11 +209,13 @@ impl IsolatedCluster {
 
     /// Replaces the disk of a member by an empty one.
     fn replace_disk(&mut self, i: usize) -> Result<()> {
-        let (root, mib) = (self.disks.clone(), self.spec.disk_mib);
+        let root = self.disks.clone();
+        let mib = self.spec.disk_mib;
         let member = self.member_mut(i)?;
         member.disk = None;
         member.throttle = None;
-        (member.full, member.bytes_per_second) = (false, None);
+        member.full = false;
+        member.bytes_per_second = None;
         let name = member.next_disk(i);
         member.disk = Some(Disk::Working(LoopDisk::new(&root, &name, mib)?));
         Ok(())

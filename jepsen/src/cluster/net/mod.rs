@@ -96,7 +96,9 @@ impl Network {
             at < MEMBERS_MAX,
             "a network supports at most {MEMBERS_MAX} members"
         );
-        let (hub, ns, port) = (self.name.clone(), self.namespace(at), format!("port{at}"));
+        let hub = self.name.clone();
+        let ns = self.namespace(at);
+        let port = format!("port{at}");
         // Counted first, so that the namespace is deleted even if the next steps fail.
         self.members += 1;
         run("ip", &["netns", "add", &ns])?;

@@ -223,7 +223,9 @@ async fn connect(source: Ipv4Addr, target: SocketAddr) -> io::Result<TcpStream> 
 /// Errors: the connection broke, or has lost data on a half-open link.
 async fn pump(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, mut link: Link) -> io::Result<()> {
     let mut queue: VecDeque<(Instant, Bytes)> = VecDeque::new();
-    let (mut queued, mut ended, mut lost) = (0, false, false);
+    let mut queued = 0;
+    let mut ended = false;
+    let mut lost = false;
     let mut buffer = BytesMut::new();
     loop {
         let now = *link.faults.borrow_and_update();

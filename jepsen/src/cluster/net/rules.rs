@@ -114,7 +114,8 @@ pub fn redirections(member: usize, members: usize) -> String {
          flush chain ip links out\n",
     );
     for other in (0..members).filter(|other| *other != member) {
-        let (to, through) = (host(other), link(member, other));
+        let to = host(other);
+        let through = link(member, other);
         text += &format!("add rule ip links out ip daddr {to} meta l4proto tcp dnat to {through}\n");
     }
     text

@@ -305,7 +305,8 @@ impl Connection {
                     }
                     tokio::time::sleep(pause).await;
                     if chunk.done {
-                        let (revision, more) = (revision.unwrap_or(0), chunk.more);
+                        let revision = revision.unwrap_or(0);
+                        let more = chunk.more;
                         return Ok(ScanResponse { rows, revision, more });
                     }
                 }

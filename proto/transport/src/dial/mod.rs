@@ -27,8 +27,8 @@ use tonic::transport::{Channel, Endpoint, Error};
 pub use self::peers::PeerWaits;
 use self::peers::{Peer, Peers};
 use crate::{
-    ByteStream, ConnectorOptions, Http2Stream, Interceptor, PONG_TIMEOUT, ProgressTimeout, TlsConnector,
-    TlsError, set_socket_options,
+    ByteStream, CertificateFiles, ConnectorOptions, Http2Stream, Interceptor, PONG_TIMEOUT, ProgressTimeout,
+    TlsConnector, TlsError, set_socket_options,
 };
 
 /// Interval of HTTP/2 pings, also on idle connections.
@@ -172,7 +172,7 @@ impl Dialer {
         }
         Dialer::with_tls_options(ConnectorOptions {
             trusted_ca_file: file("KVCTL_CACERT"),
-            client_cert: file("KVCTL_CERT").zip(file("KVCTL_KEY")),
+            client_cert: CertificateFiles::from_options(file("KVCTL_CERT"), file("KVCTL_KEY")),
             insecure_skip_verify: std::env::var("KVCTL_INSECURE_SKIP_TLS_VERIFY")
                 .is_ok_and(|value| value == "true"),
             ..ConnectorOptions::default()

@@ -3,7 +3,7 @@
 //! valid certificate.
 
 use crate::tests::{Setup, openssl, request};
-use crate::{AcceptorOptions, ConnectorOptions, TlsAcceptor};
+use crate::{AcceptorOptions, CertificateFiles, ConnectorOptions, TlsAcceptor};
 
 const P256: &str = "ec -pkeyopt ec_paramgen_curve:P-256";
 const ISSUED: &str = "-CA issuer.pem -CAkey issuer-key.pem";
@@ -58,7 +58,7 @@ async fn connect(setup: &Setup, trusted: &str) -> [Result<(), String>; 2] {
         ..setup.server()
     };
     let client = ConnectorOptions {
-        client_cert: Some((cert, key)),
+        client_cert: Some(CertificateFiles { cert, key }),
         ..setup.client()
     };
     [as_server, run(server, client).await]

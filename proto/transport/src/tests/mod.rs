@@ -50,7 +50,7 @@ impl Setup {
     pub(crate) fn client(&self) -> ConnectorOptions {
         ConnectorOptions {
             trusted_ca_file: Some(self.path("ca.pem")),
-            client_cert: Some((self.path("client.pem"), self.path("client-key.pem"))),
+            client_cert: Some(CertificateFiles::in_dir(self.dir.path(), "client")),
             ..ConnectorOptions::default()
         }
     }

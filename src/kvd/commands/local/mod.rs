@@ -267,7 +267,8 @@ async fn supervise_node(
             failing_since = None;
         } else if failing_since.is_none() {
             errln!("{}: start failed, retrying: {reason}", member.name);
-            (failing_since, delay) = (Some(started), RESTART_DELAY);
+            failing_since = Some(started);
+            delay = RESTART_DELAY;
         }
         let gives_up = match failing_since {
             Some(since) => since.elapsed() > STOP_TIMEOUT,

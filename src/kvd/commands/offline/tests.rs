@@ -38,7 +38,8 @@ fn install_snapshot(store: &Store) {
     let data = Arc::new(DataDir::open(dir.path()).unwrap());
     let (source, ..) = Store::open(data, Arc::new(MapEngine::default()), options()).unwrap();
     let mut set = unchanged(source.index().as_ref());
-    (set.state.applied, set.state.revision) = (Some(id(100)), 50);
+    set.state.applied = Some(id(100));
+    set.state.revision = 50;
     for number in 0..20u8 {
         let entry = IndexEntry {
             location: ValueLocation::Inline(vec![number; 10 * usize::from(number)].into()),

@@ -44,6 +44,13 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which the temporary file is compared with the free space.
 const SPACE_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The result of the pass that precedes the first byte of a snapshot.
+#[derive(Default)]
+struct Measurement {
+    revision: u64,
+    file_bytes: u64,
+}
+
 /// Starts a snapshot, and returns the body of its response.
 pub(super) async fn start(
     transfers: Arc<Transfers>,
@@ -166,7 +173,10 @@ impl Export {
             drop(memory);
         });
         // A thread that fails before its measurement sends no chunks.
-        let (revision, bytes) = measured.await.unwrap_or_default();
+        let Measurement {
+            revision,
+            file_bytes: bytes,
+        } = measured.await.unwrap_or_default();
         if bytes > ETCD_BYTES_MAX {
             tracing::warn!(
                 bytes,
@@ -207,7 +217,7 @@ impl Export {
         &self,
         sorting: OwnedMutexGuard<()>,
         pin: ReaderPin,
-        measured: oneshot::Sender<(u64, u64)>,
+        measured: oneshot::Sender<Measurement>,
         out: &mut ChunkWriter,
     ) -> io::Result<()> {
         let store = &self.transfers.store;
@@ -243,7 +253,10 @@ impl Export {
             handle.unless_revoked(acquire).await.map_err(io::Error::other)
         });
         let _longest_value = acquired?.map_err(io::Error::other)?;
-        let _ = measured.send((view.state().revision, layout.bytes()));
+        let _ = measured.send(Measurement {
+            revision: view.state().revision,
+            file_bytes: layout.bytes(),
+        });
         file.write(super_version.clone(), layout, out)
     }
 }

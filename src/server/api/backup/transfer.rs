@@ -166,10 +166,12 @@ impl Transfers {
         let mut limits = self.raft.transfer_limits();
         let mut next_chunk_at = std::time::Instant::now();
         // The client requests this response again after a lost connection.
-        let (mut last, mut last_offset) = (ReadSnapshotResponse::default(), 0);
+        let mut last = ReadSnapshotResponse::default();
+        let mut last_offset = 0;
         while let Ok(Some((offset, response_tx))) = timeout(IDLE_TIMEOUT, requests.recv()).await {
             if offset == last_offset + last.chunk.len() as u64 {
-                (last, last_offset) = (ReadSnapshotResponse::default(), offset);
+                last = ReadSnapshotResponse::default();
+                last_offset = offset;
                 let next = timeout(CHUNK_WAIT, async {
                     if next_chunk_at > std::time::Instant::now() {
                         sleep_until(next_chunk_at.into()).await;

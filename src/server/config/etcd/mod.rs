@@ -10,7 +10,7 @@ mod urls;
 use std::ffi::{OsStr, OsString};
 use std::path::PathBuf;
 
-use nezha_transport::CipherPolicy;
+use nezha_transport::{CertificateFiles, CipherPolicy};
 
 use super::addresses::items;
 use super::error::ConfigError;
@@ -155,12 +155,15 @@ fn ignore_unused_values(flags: &mut Flags) {
     }
 }
 
-fn peer_client_cert(flags: &Flags) -> Result<Option<(PathBuf, PathBuf)>, ConfigError> {
+fn peer_client_cert(flags: &Flags) -> Result<Option<CertificateFiles>, ConfigError> {
     let (cert, key) = ("peer-client-cert-file", "peer-client-key-file");
     match (flags.get(cert), flags.get(key)) {
         (Some(file), None) => Err(ConfigError::invalid(cert, file, format!("needs --{key}"))),
         (None, Some(file)) => Err(ConfigError::invalid(key, file, format!("needs --{cert}"))),
-        (cert, key) => Ok(cert.map(PathBuf::from).zip(key.map(PathBuf::from))),
+        (cert, key) => Ok(CertificateFiles::from_options(
+            cert.map(PathBuf::from),
+            key.map(PathBuf::from),
+        )),
     }
 }
 

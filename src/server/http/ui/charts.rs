@@ -140,7 +140,8 @@ impl BucketCounts {
     /// Interpolates within the bucket, and returns at most the highest bound, as Prometheus does.
     fn quantile(&self, share: f64) -> Option<f64> {
         let rank = Some(self.total() * share).filter(|rank| *rank > 0.0)?;
-        let (mut lower, mut below) = (0.0, 0.0);
+        let mut lower = 0.0;
+        let mut below = 0.0;
         for (upper, count) in seconds()
             .into_iter()
             .zip(self.0.iter().map(|count| *count as f64))
@@ -148,7 +149,8 @@ impl BucketCounts {
             if count >= rank {
                 return Some(lower + (upper - lower) * (rank - below) / (count - below));
             }
-            (lower, below) = (upper, count);
+            lower = upper;
+            below = count;
         }
         Some(lower)
     }

@@ -97,7 +97,8 @@ pub async fn establish(
         });
         let reason = match (formed, is_complete) {
             (Some(Ok(identity)), Ok(())) => {
-                return create_identity(config, data, identity, stated_others(config, initial));
+                let others = stated_others(config, initial);
+                return create_identity(config, data, Established { identity, others });
             }
             (Some(Ok(_)), Err(problem))
             | (Some(Err(Obstacle::Undecided(problem) | Obstacle::OptionsDiffer(problem))), _) => {

@@ -45,7 +45,7 @@ pub use formation::{MemberCall, NewNode, configured_hash, initial_options};
 /// A new identity and the other members.
 #[derive(Debug)]
 pub struct Established {
-    /// Identity of this node, which is already durable in the data directory.
+    /// Identity of this node. It is durable in the data directory when [`establish`] returns.
     pub identity: Identity,
     /// Peer addresses of the other members, without read replicas.
     pub others: Vec<String>,
@@ -88,7 +88,7 @@ pub async fn establish(
     data: &DataDir,
     node: &NewNode,
 ) -> Result<Established, BootstrapError> {
-    let (identity, others) = match &config.bootstrap {
+    let new = match &config.bootstrap {
         Bootstrap::InitialCluster(members) => form(caller, config, members, node).await?,
         Bootstrap::Join(endpoints) => {
             node.phase.set(Phase::Joining);
@@ -96,7 +96,7 @@ pub async fn establish(
         }
         Bootstrap::None => return Err(no_cluster(config)),
     };
-    create_identity(config, data, identity, others)
+    create_identity(config, data, new)
 }
 
 /// Returns the backup that a node with this new identity must restore. Only the first member reads it.
@@ -108,22 +108,18 @@ pub fn backup_to_restore<'c>(config: &'c Config, identity: &Identity) -> Option<
         .filter(|_| identity.node_id == 1)
 }
 
-fn create_identity(
-    config: &Config,
-    data: &DataDir,
-    identity: Identity,
-    others: Vec<String>,
-) -> Result<Established, BootstrapError> {
-    match backup_to_restore(config, &identity) {
-        Some(_) => data.begin_restore(&identity)?,
-        None => data.create_identity(&identity)?,
+fn create_identity(config: &Config, data: &DataDir, new: Established) -> Result<Established, BootstrapError> {
+    let identity = &new.identity;
+    match backup_to_restore(config, identity) {
+        Some(_) => data.begin_restore(identity)?,
+        None => data.create_identity(identity)?,
     }
     tracing::info!(
         cluster = format!("{:016x}", identity.cluster_id),
         node = identity.node_id,
         "created the identity"
     );
-    Ok(Established { identity, others })
+    Ok(new)
 }
 
 /// Returns the peer addresses of the other members, from the configuration or from the cluster to join. In
@@ -182,7 +178,7 @@ async fn form(
     config: &Config,
     members: &[InitialMember],
     node: &NewNode,
-) -> Result<(Identity, Vec<String>), BootstrapError> {
+) -> Result<Established, BootstrapError> {
     let formation = Formation::new(caller, config, members, node).ok_or_else(|| no_cluster(config))?;
     let peers = configured_peers(config);
     let mut logged = Instant::now();
@@ -191,12 +187,16 @@ async fn form(
         let is_due = logged.elapsed() > WAIT_LOG_INTERVAL;
         let attempt = formation.attempt(&peers).await;
         match attempt.inspect_err(|obstacle| node.phase.set(obstacle.phase())) {
-            Ok(identity) => return Ok((identity, stated_others(config, members))),
+            Ok(identity) => {
+                let others = stated_others(config, members);
+                return Ok(Established { identity, others });
+            }
             Err(Obstacle::Used(error)) => return Err(error),
             // An exit would be unsafe: the next process might not be called by the member with the data in
             // time.
             Err(Obstacle::Exists(reason) | Obstacle::OtherCluster(reason)) if is_due || !has_warned => {
-                (logged, has_warned) = (Instant::now(), true);
+                logged = Instant::now();
+                has_warned = true;
                 tracing::warn!(reason, "not creating a cluster: it already exists");
             }
             Err(Obstacle::Undecided(reason) | Obstacle::OptionsDiffer(reason)) if is_due => {
@@ -215,7 +215,7 @@ async fn join(
     config: &Config,
     endpoints: &[String],
     incarnation: u64,
-) -> Result<(Identity, Vec<String>), BootstrapError> {
+) -> Result<Established, BootstrapError> {
     let FoundMember {
         cluster_id,
         me,
@@ -270,7 +270,8 @@ async fn join(
     for identified in identify_all(caller, others, &request(&identity), needed).await {
         check(&identity, &identified)?;
     }
-    Ok((identity, join_peer_addrs(&me, members)))
+    let others = join_peer_addrs(&me, members);
+    Ok(Established { identity, others })
 }
 
 /// The membership with which a new cluster starts.

@@ -56,7 +56,8 @@ impl Schedule {
             }
         };
         if now - self.last_due >= interval {
-            (self.last_due, self.due) = (now, Some(expired));
+            self.last_due = now;
+            self.due = Some(expired);
         }
         self.due
     }

@@ -104,7 +104,8 @@ impl GcWorker {
             let applied = state.applied.filter(|_| is_behind);
             let progress = Some((applied, state.history.trim_from, state.history.trim_key));
             if progress != previous {
-                (previous, changed) = (progress, Instant::now());
+                previous = progress;
+                changed = Instant::now();
             } else if changed.elapsed() >= TRIM_WAIT {
                 return Err(JobError::CompactionStalled);
             }

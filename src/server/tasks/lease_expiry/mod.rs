@@ -84,7 +84,8 @@ impl LessorState {
     /// Forgets the timers of earlier terms. Does nothing if this term has already started.
     fn start_term(&mut self, term: u64) {
         if self.term < Some(term) {
-            (self.term, self.is_loaded) = (Some(term), false);
+            self.term = Some(term);
+            self.is_loaded = false;
             planted!("lease-local-clock" => return);
             self.timers.clear();
         }
@@ -101,7 +102,8 @@ impl LessorState {
 
     /// Forgets all timers, because this member does not lead a majority, or cannot apply.
     fn stop(&mut self) {
-        (self.term, self.is_loaded) = (None, false);
+        self.term = None;
+        self.is_loaded = false;
         self.timers.clear();
     }
 }

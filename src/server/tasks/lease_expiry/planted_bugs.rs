@@ -10,7 +10,8 @@ impl Lessor {
         let leases = self.read_leases().await.unwrap_or_default();
         let now = Instant::now();
         let mut state = self.state.lock();
-        (state.term, state.is_loaded) = (None, false);
+        state.term = None;
+        state.is_loaded = false;
         for (id, lease) in &leases {
             let expires = now + seconds_to_duration(lease.ttl);
             state.timers.insert(*id, lease, expires);

@@ -91,7 +91,8 @@ fn a_lease_accepts_new_keys_only_within_its_limits() {
             let index = machine.node.store.index();
             let mut batch = Batch::load(index.as_ref(), [].into_iter(), false).unwrap();
             let mut almost_full = index.lease(7).unwrap().unwrap();
-            (almost_full.keys, almost_full.key_bytes) = (keys, key_bytes);
+            almost_full.keys = keys;
+            almost_full.key_bytes = key_bytes;
             lease::set(&mut batch.system, 7, Some(almost_full));
             index.commit(batch.into_write_set()).unwrap();
 

@@ -9,16 +9,26 @@ use crate::index::{Index, IndexError, format};
 /// Size of the smallest range that is compacted to free space, in bytes.
 pub(super) const BYTES_MIN: u64 = 1 << 20;
 
+struct GarbageEstimate {
+    /// Bytes of all table files.
+    table_bytes: u64,
+    /// About the most that a compaction frees.
+    garbage_bytes: u64,
+}
+
 impl RocksIndex {
     /// Implements [`Index::compact`].
     pub(super) fn compact_files(&self, bytes_max: u64) -> Result<(), IndexError> {
-        if !(BYTES_MIN..=bytes_max).contains(&self.estimate_garbage()?.0) {
+        if !(BYTES_MIN..=bytes_max).contains(&self.estimate_garbage()?.table_bytes) {
             return Ok(());
         }
         // The estimate sees only the deletes in table files.
         self.flush()?;
-        let (bytes, garbage_bytes) = self.estimate_garbage()?;
-        if garbage_bytes >= bytes / 5 && bytes <= bytes_max {
+        let GarbageEstimate {
+            table_bytes,
+            garbage_bytes,
+        } = self.estimate_garbage()?;
+        if garbage_bytes >= table_bytes / 5 && table_bytes <= bytes_max {
             let mut options = CompactOptions::default();
             options.set_exclusive_manual_compaction(false);
             options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
@@ -32,8 +42,7 @@ impl RocksIndex {
         files.map_err(|e| engine_error("measure", &self.dir, &e))
     }
 
-    /// Returns the bytes of the table files, and about the most that a compaction frees.
-    fn estimate_garbage(&self) -> Result<(u64, u64), IndexError> {
+    fn estimate_garbage(&self) -> Result<GarbageEstimate, IndexError> {
         let files = self.table_files()?;
         let bottom = bottom_level(&files);
         let mut bytes = 0;
@@ -57,7 +66,10 @@ impl RocksIndex {
             .map_or(u64::MAX, |bucket| bucket.first);
         let [start, end] = [0, oldest].map(|bucket| format::history_key(bucket, b""));
         let dropped_bytes = self.db.get_approximate_sizes(&[Range::new(&start, &end)])[0];
-        Ok((bytes, bytes / rows.max(1) * upper_rows + dropped_bytes))
+        Ok(GarbageEstimate {
+            table_bytes: bytes,
+            garbage_bytes: bytes / rows.max(1) * upper_rows + dropped_bytes,
+        })
     }
 }
 

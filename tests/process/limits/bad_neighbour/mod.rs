@@ -102,7 +102,8 @@ fn named(words: &str) -> Vec<Case> {
 
 /// Draws two cases for each way. The first one has a request with a load, because most methods have none.
 fn draw(seed: u64) -> Vec<Case> {
-    let (all, mut rng) = (all_cases(), random::rng(seed, 0));
+    let all = all_cases();
+    let mut rng = random::rng(seed, 0);
     let mut cases = REGRESSIONS.map(named).concat();
     for way in Way::ALL {
         for needs_load in [true, false] {
@@ -128,7 +129,8 @@ fn a_bad_neighbour_hurts_no_other_client() {
         }
         Err(_) => draw(seed),
     };
-    let (next, failures) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let next = AtomicUsize::new(0);
+    let failures = Mutex::new(Vec::new());
     let check_cases = async || {
         let mut reusable = None;
         while let number = next.fetch_add(1, Ordering::Relaxed)

@@ -85,7 +85,8 @@ fn a_cut_off_at_the_leader_closes_the_connection_at_the_follower() {
     let cluster = small_cluster(3).start_and_serve();
     block_on(async {
         let position = cluster.leader().await;
-        let (leader, follower) = (&cluster.nodes[position], &cluster.nodes[(position + 1) % 3]);
+        let leader = &cluster.nodes[position];
+        let follower = &cluster.nodes[(position + 1) % 3];
         leader.conn().put_surely("key", vec![7; 1 << 20]).await;
         let get = Operation::RequestRange(RangeRequest {
             key: "key".into(),
@@ -176,7 +177,8 @@ fn the_threads_of_a_burst_end_although_other_clients_read() {
         for first in (0..10_000).step_by(100) {
             join_all((first..first + 100).map(|n| conn.put_surely(format!("key/{n}"), ""))).await;
         }
-        let (threads_max, started) = (threads() + EXTRA_THREADS_MAX, Instant::now());
+        let threads_max = threads() + EXTRA_THREADS_MAX;
+        let started = Instant::now();
         // Each of these ranges occupies a thread while it visits all keys.
         let filtered = RangeRequest {
             key: "k".into(),
@@ -186,7 +188,8 @@ fn the_threads_of_a_burst_end_although_other_clients_read() {
         };
         let mut burst = JoinSet::new();
         for _ in 0..48 {
-            let (mut client, range) = (KvClient::new(conn.channel()), filtered.clone());
+            let mut client = KvClient::new(conn.channel());
+            let range = filtered.clone();
             burst.spawn(async move { while client.range(range.clone()).await.is_ok() {} });
         }
         while threads() < threads_max + EXTRA_THREADS_MAX {

@@ -152,7 +152,8 @@ impl Stage {
             }
         }));
         let mut calls = std::pin::pin!(calls);
-        let (mut peak, mut steps) = (0, vec![0; idle_bytes.len()]);
+        let mut peak = 0;
+        let mut steps = vec![0; idle_bytes.len()];
         loop {
             for ((node, idle), step) in cluster.nodes.iter_mut().zip(&*idle_bytes).zip(&mut steps) {
                 let bytes = node.process().anonymous_bytes();

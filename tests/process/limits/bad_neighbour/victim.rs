@@ -64,7 +64,8 @@ async fn expect_event(responses: &mut Streaming<WatchResponse>, revision: i64) -
 impl Victim {
     /// Connects to `node`, writes its keys, and opens its streams.
     pub async fn connect(node: &Node) -> Result<Victim> {
-        let (conn, prefix) = (node.conn(), format!("victim/{}/", node.name));
+        let conn = node.conn();
+        let prefix = format!("victim/{}/", node.name);
         conn.put(format!("{prefix}large"), vec![7; LARGE_VALUE_BYTES])
             .await?;
         let events = watch(&conn, format!("{prefix}small"), 0).await?;
@@ -106,7 +107,8 @@ impl Victim {
 
     /// Makes each kind of call once. Returns their durations.
     pub async fn round(&mut self) -> Result<Vec<Duration>> {
-        let (conn, prefix) = (&self.conn, &self.prefix);
+        let conn = &self.conn;
+        let prefix = &self.prefix;
         let (small, large) = (format!("{prefix}small"), format!("{prefix}large"));
         let mut timer = Timer {
             prefix,

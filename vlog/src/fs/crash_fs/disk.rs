@@ -168,7 +168,8 @@ impl Disk {
         }
         let error = fault.error;
         if fault.permanent {
-            (fault.kind, fault.path_part) = (FsOperation::Any, "");
+            fault.kind = FsOperation::Any;
+            fault.path_part = "";
         } else {
             self.fault = None;
         }

@@ -245,8 +245,8 @@ impl ReplicasReport {
     }
 
     fn majority(&self) -> Option<&[u8]> {
-        let members = self.replicas.iter();
-        let hash = majority_hash(members.map(|(replica, result)| (replica.voter, result.as_ref().ok())));
+        let voters = self.replicas.iter().filter(|(replica, _)| replica.voter);
+        let hash = majority_hash(voters.map(|(_, result)| result.as_ref().ok()));
         hash.map(|hash| &hash[..])
     }
 

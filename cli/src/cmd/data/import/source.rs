@@ -10,7 +10,7 @@ use clap::Args;
 use nezha_api::etcd::event::EventType;
 use nezha_api::etcd::watch_request::RequestUnion;
 use nezha_api::etcd::{RangeRequest, WatchCreateRequest, WatchRequest};
-use nezha_client::{Client, ClientError, ClientOptions, ConnectorOptions, Dialer};
+use nezha_client::{CertificateFiles, Client, ClientError, ClientOptions, ConnectorOptions, Dialer};
 use nezha_etcd_snapshot::{EtcdSnapshot, Lease};
 use tonic::{Code, Status, Streaming};
 
@@ -52,7 +52,7 @@ pub struct EtcdSource<'a> {
     context: &'a Context,
     client: Client,
     /// Result of [`auth_status`] before the snapshot.
-    auth_status: Option<(bool, u64)>,
+    auth_status: Option<AuthStatus>,
 }
 
 impl<'a> EtcdSource<'a> {
@@ -62,7 +62,7 @@ impl<'a> EtcdSource<'a> {
         let log_in = |name| read_credentials(name, file, "--source-password-file", "KVCTL_SOURCE_PASSWORD");
         let dialer = Dialer::with_tls_options(ConnectorOptions {
             trusted_ca_file: args.source_cacert,
-            client_cert: args.source_cert.zip(args.source_key),
+            client_cert: CertificateFiles::from_options(args.source_cert, args.source_key),
             ..ConnectorOptions::default()
         });
         let options = ClientOptions {
@@ -189,10 +189,21 @@ async fn revision(client: &Client) -> Result<i64, CliError> {
     Ok(response.header.unwrap_or_default().revision)
 }
 
-/// Returns whether authentication is on, and the revision of users and roles; `None` before etcd 3.5.
-async fn auth_status(client: &Client) -> Result<Option<(bool, u64)>, CliError> {
+/// The state of authentication at the source.
+#[derive(PartialEq, Eq)]
+struct AuthStatus {
+    is_enabled: bool,
+    /// Rises with each change of a user or a role.
+    revision: u64,
+}
+
+/// Returns `None` before etcd 3.5, which lacks this call.
+async fn auth_status(client: &Client) -> Result<Option<AuthStatus>, CliError> {
     match client.etcd_auth_status(Default::default()).await {
-        Ok(status) => Ok(Some((status.enabled, status.auth_revision))),
+        Ok(status) => Ok(Some(AuthStatus {
+            is_enabled: status.enabled,
+            revision: status.auth_revision,
+        })),
         Err(ClientError::Refused { error, .. }) if error.code == Code::Unimplemented => Ok(None),
         Err(error) => Err(read_error(error)),
     }

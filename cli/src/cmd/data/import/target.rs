@@ -59,8 +59,8 @@ impl<'a> ImportTarget<'a> {
             .map(|endpoint| Box::pin(context.client.status(endpoint)));
         let ((_, status), _) = select_ok(statuses).await?;
         let mut options = context.options.clone();
-        (options.timeout, options.attempt_timeout) =
-            (options.timeout.max(2 * ATTEMPT_TIMEOUT), ATTEMPT_TIMEOUT);
+        options.timeout = options.timeout.max(2 * ATTEMPT_TIMEOUT);
+        options.attempt_timeout = ATTEMPT_TIMEOUT;
         Ok(Self {
             context,
             client: Client::connect(&context.endpoints, options)?,

@@ -221,7 +221,8 @@ impl Loader<'_> {
                     counts.skipped += count_rows(done);
                 }
             });
-            (pairs, origins) = (&pairs[count..], &origins[count..]);
+            pairs = &pairs[count..];
+            origins = &origins[count..];
         }
         Ok(())
     }

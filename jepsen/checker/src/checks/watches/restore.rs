@@ -23,7 +23,8 @@ pub fn check_restore(history: &History, revision: u64, rows: &[Row]) -> Vec<Find
     restored.extend(rows.iter().map(|row| (row.key.as_str(), Some(row))));
     let mut findings = Findings::new("restore", &Options::default());
     for (key, row) in restored {
-        let (value, stamp) = (row.map(|row| row.value.as_str()), row.and_then(|row| row.stamp));
+        let value = row.map(|row| row.value.as_str());
+        let stamp = row.and_then(|row| row.stamp);
         let (changed_at, last) = changes.before(key, revision + 1).unzip();
         let mut later = changed_at.unwrap_or(0) + 1..=revision;
         let is_right = match (stamp, last) {
