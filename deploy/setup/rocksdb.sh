@@ -20,7 +20,7 @@ bundled() { # profile
         # Packages contain this library, so it must not depend on flags such as target-cpu.
         export RUSTFLAGS='' CXXFLAGS=''
         "$scripts/deps.sh" clang >&2 || true
-        echo "compiling RocksDB $version into $folder; this is needed once, and takes half of the time of the first build" >&2
+        echo "compiling RocksDB $version into $folder; this is needed once, and takes almost half of the time of the first build" >&2
         if command -v clang++ >/dev/null; then export CXX=$scripts/cxx.sh; fi
         output=$(cd "$root" && ROCKSDB_COMPILE=1 cargo build --locked --profile "$1" --package librocksdb-sys \
             --message-format json-render-diagnostics | sed -n 's|.*"out_dir":"\([^"]*/librocksdb-sys-[^"]*\)".*|\1|p')
