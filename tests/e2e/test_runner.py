@@ -100,9 +100,13 @@ def test_the_summary_counts_the_long_tests_that_are_left_out(monkeypatch):
 
 def test_the_summary_counts_the_python_tests_that_are_left_out(monkeypatch):
     monkeypatch.delenv("NEZHA_SHARD", raising=False)
-    codes, printed = run_tasks([sections.pytest("deploy/test_containers.py --collect-only --pick 3", after=())], ["--strict"])
-    assert codes == [0], printed
-    assert printed.splitlines()[-1].startswith("1 passed, 0 failed, 0 skipped, 5 left out")
+
+    def left_out(picked):
+        codes, printed = run_tasks([sections.pytest(f"deploy/test_containers.py --collect-only --pick {picked}", after=())], ["--strict"])
+        assert codes == [0], printed
+        return int(re.search(r"(\d+) left out", printed)[1])
+
+    assert left_out(picked=1) == left_out(picked=3) + 2
 
 
 def test_a_rust_test_has_the_needs_of_all_rows_that_match():

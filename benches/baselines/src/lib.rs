@@ -36,7 +36,7 @@ pub enum Storage {
     Original,
     /// The same, with a WAL that is synced for each batch.
     OriginalSynced,
-    /// The same without a WAL, after PASV (FAST 2022).
+    /// The same without a WAL, as in PASV (FAST 2022).
     Pasv,
     /// A distributed WiscKey (FAST 2016): values in blob files of RocksDB. The WAL is written but not synced.
     Dwisckey,

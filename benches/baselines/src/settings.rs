@@ -83,7 +83,8 @@ pub(super) fn classic(settings: Settings, blobs: bool, cache_bytes: u64) -> Opti
     options
 }
 
-/// The prototype separates all values; Nezha keeps very short ones in the index.
+/// The prototype separates all values. For a fair comparison, `Paper` keeps the same short values in the
+/// index as Nezha.
 fn shortest_blob(settings: Settings) -> u64 {
     match settings {
         Settings::Paper => u64::from(StoreOptions::default().inline_value_max) + 1,

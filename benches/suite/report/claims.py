@@ -80,8 +80,8 @@ def of_the_paper(figures):
         rows.append([title, f"{MAIN_RESULTS['scan']:.3f}", *map(text_of, first_scans), sizes])
     note = (
         "Geometric means over the value sizes, with the extremes of single repetitions "
-        "in brackets. The paper loads 100 GB. Its prototype did not sync, read without consensus, and ran on other "
-        "machines. Here, all systems sync and serve linearizable reads."
+        "in brackets. The paper loads 100 GB. Its prototype ran on other machines, never synced, and served reads "
+        "without consensus. Here, all systems sync and serve linearizable reads."
     )
     columns = ["what", "the paper", *SETTINGS, "value sizes"]
     return Table("The paper's claims", note, columns, rows) if rows else None

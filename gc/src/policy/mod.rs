@@ -2,7 +2,7 @@
 //!
 //! **A write is refused for space only if a disk that a majority needs is short, and nothing can be freed in
 //! time (I18).** The server's `WriteController` refuses such a write. This policy only slows writers to the
-//! pace of a working gc: the limit on space amplification is just its target.
+//! pace of a working gc. The limit on space amplification is only a target for gc.
 //!
 //! If a disk becomes short, space is taken in this order:
 //!

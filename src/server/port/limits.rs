@@ -66,7 +66,7 @@ pub struct LimitsByPort {
 /// Returns the limits of the client port and of the peer port. The minimum shares of all client connections
 /// fit into `client_memory_bytes`.
 pub fn port_limits(files: FileBudget, client_memory_bytes: u64) -> LimitsByPort {
-    let Connections { clients, members } = connections(files.connections);
+    let ConnectionLimits { clients, members } = connections(files.connections);
     if clients < CLIENT_PORT.connections_max || members < PEER_PORT.connections_max {
         tracing::warn!(
             open_files = files.open_files,
@@ -88,18 +88,18 @@ pub fn port_limits(files: FileBudget, client_memory_bytes: u64) -> LimitsByPort 
 
 /// Maximum numbers of connections.
 #[derive(Debug, PartialEq, Eq)]
-struct Connections {
+struct ConnectionLimits {
     clients: usize,
     members: usize,
 }
 
 /// Divides `available` file descriptors between the ports.
-fn connections(available: u64) -> Connections {
+fn connections(available: u64) -> ConnectionLimits {
     let available = usize::try_from(available).unwrap_or(usize::MAX);
     // Members need only few connections, but without them there is no majority.
     let members = PEER_PORT.connections_max.min(available / 4);
     let clients = CLIENT_PORT.connections_max.min(available - members);
-    Connections { clients, members }
+    ConnectionLimits { clients, members }
 }
 
 #[cfg(test)]
@@ -109,9 +109,9 @@ mod tests {
     #[test]
     fn connections_leave_descriptors_to_files() {
         for (available, clients, members) in [(0, 0, 0), (128, 96, 32), (512, 384, 128), (3072, 2816, 256)] {
-            assert_eq!(connections(available), Connections { clients, members });
+            assert_eq!(connections(available), ConnectionLimits { clients, members });
         }
-        let all = Connections {
+        let all = ConnectionLimits {
             clients: CLIENT_PORT.connections_max,
             members: PEER_PORT.connections_max,
         };
@@ -119,7 +119,7 @@ mod tests {
         assert_eq!(connections(1 << 20), all);
         assert_eq!(connections(u64::MAX), all);
         for available in 0..10_000 {
-            let Connections { clients, members } = connections(available);
+            let ConnectionLimits { clients, members } = connections(available);
             assert!((clients + members) as u64 <= available, "{available}");
         }
     }

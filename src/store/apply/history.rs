@@ -241,7 +241,10 @@ impl Batch<'_> {
         history.trim_key = Vec::new();
         match history.buckets.first() {
             Some(next) => history.compacted = history.compacted.max(next.first),
-            None => (history.compacted, history.start_ms) = (self.state.revision, history.time_ms),
+            None => {
+                history.compacted = self.state.revision;
+                history.start_ms = history.time_ms;
+            }
         }
     }
 

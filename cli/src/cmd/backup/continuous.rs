@@ -146,7 +146,7 @@ async fn write_chains(
         .last_log_header()
         .filter(|last| last.end.cluster_id == cluster_id);
     let mut continued = last.cloned();
-    let earlier_running_ms = catalog.running_ms();
+    let running_ms_at_start = catalog.running_ms();
     let started = Instant::now();
     drop(catalog);
     loop {
@@ -161,7 +161,7 @@ async fn write_chains(
         let chain = Chain {
             context,
             args,
-            earlier_running_ms,
+            running_ms_at_start,
             started,
             jumps: RefCell::new(Jumps::new(&header)),
             name: header.chain,
@@ -244,7 +244,7 @@ struct Chain<'a> {
     /// Size of the log after the last snapshot, before compression. A restore needs this disk space.
     log_bytes: Cell<u64>,
     /// [`Header::running_ms`] at the time `started`.
-    earlier_running_ms: u64,
+    running_ms_at_start: u64,
     started: Instant,
     jumps: RefCell<Jumps>,
     listed: Cell<Option<ListedFiles>>,
@@ -254,7 +254,7 @@ struct Chain<'a> {
 
 impl Chain<'_> {
     fn running_ms(&self) -> u64 {
-        self.earlier_running_ms + self.started.elapsed().as_millis() as u64
+        self.running_ms_at_start + self.started.elapsed().as_millis() as u64
     }
 
     /// Returns when no member has the next log entry.

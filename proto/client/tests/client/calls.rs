@@ -412,7 +412,8 @@ async fn error_has_the_cause_for_each_endpoint() {
         }
         options.timeout *= 2;
         // Only one round of attempts, so that none starts shortly before the timeout.
-        (options.backoff_base, options.backoff_max) = (options.timeout * 1000, options.timeout * 1000);
+        options.backoff_base = options.timeout * 1000;
+        options.backoff_max = options.backoff_base;
     };
     let ClientError::Unavailable { failures } = &error else {
         panic!("{error:?}")

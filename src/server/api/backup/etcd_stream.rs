@@ -44,7 +44,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which the temporary file is compared with the free space.
 const SPACE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The result of the pass that precedes the first byte of a snapshot.
+/// Revision and size of a snapshot, computed before it is sent.
 #[derive(Default)]
 struct Measurement {
     revision: u64,

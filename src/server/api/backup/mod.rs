@@ -222,7 +222,7 @@ mod tests {
             last_applied_in_log(&store)
         };
         assert_eq!(last_readable(LogId::new(1, 1, 2)), 2);
-        // The snapshots of a later leader end within this log, and after it.
+        // A later leader's snapshot ends at an index in this log, or beyond it.
         assert_eq!(last_readable(LogId::new(2, 2, 3)), 0);
         assert_eq!(last_readable(LogId::new(2, 2, 9)), 0);
     }

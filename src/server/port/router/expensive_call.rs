@@ -81,7 +81,10 @@ async fn run_blocking<T: Send + 'static>(mut call: BoxFuture<'static, T>, client
         });
         match polling.await {
             Ok((Poll::Ready(output), ..)) => return output,
-            Ok((Poll::Pending, pending, time)) => (call, spent) = (pending, spent + time),
+            Ok((Poll::Pending, pending, time)) => {
+                call = pending;
+                spent += time;
+            }
             // The process is ending.
             Err(_) => return std::future::pending().await,
         }

@@ -56,7 +56,8 @@ fn keys(id: u64, leases: impl IntoIterator<Item = i64>) -> Command {
 
 fn finish(id: u64, keys: u64, leases: u64) -> Command {
     step(id, Finish, |request| {
-        (request.key_count, request.lease_count) = (keys, leases)
+        request.key_count = keys;
+        request.lease_count = leases;
     })
 }
 
