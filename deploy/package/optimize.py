@@ -65,8 +65,8 @@ def call_etcd_api(endpoints, work):
 def call_with_kvctl(env, work):
     with subprocess.Popen([KVCTL, "watch", "256"], env=ENV | env, stdout=subprocess.DEVNULL) as watch:
         try:
-            for size, keys in (256, 20000), (4096, 10000), (65536, 500):
-                settings = [f"-ptable={size}", f"-precordcount={keys}", "-pfieldcount=1", f"-pfieldlength={size}"]
+            for size, keys, form in (256, 20000, "random"), (4096, 10000, "json"), (65536, 500, "random"):
+                settings = [f"-ptable={size}", f"-precordcount={keys}", "-pfieldcount=1", f"-pfieldlength={size}", f"-pvalueformat={form}"]
                 run(KVCTL, "bench", "ycsb", "--load", "--threads=64", *settings, **env)
                 for workload in "ae":
                     # The instrumented programs are slow, and a timeout does not spoil the profile.

@@ -17,8 +17,8 @@
 //!    the copy and then points the key at it, unless a client has replaced the value meanwhile (I6).
 //!    Locations are local to a member, so this needs no log entry, and the replicas stay equal.
 //! 4. **The old file is deleted** when neither the flushed index nor a reader refers to it (I5).
-//! 5. **A job merges the run into L2**, whose segments do not overlap, if scans have to read too many runs.
-//!    The rules of steps 3 and 4 make this safe, too.
+//! 5. **A job merges the run with others** if too many overlap, and a manual run may merge all of them into
+//!    **L2**. The rules of steps 3 and 4 make this safe, too.
 //! 6. **A client replaces the value.** It stays live in the history, whose values jobs copy to **L3**. It
 //!    becomes garbage when a log entry compacts its revision, so all members drop the same revisions.
 //!
@@ -29,7 +29,7 @@
 //! | Step | Where |
 //! |---|---|
 //! | Decide about jobs, rates, pins, the purge point and the history | [`policy::decide`] |
-//! | Choose the inputs of a job | [`plan::plan`], [`plan::Background`] |
+//! | Choose the inputs of a job | [`plan::plan`], [`plan::Limits`] |
 //! | Sort the records of the inputs in limited memory | [`sort::Sorter`] |
 //! | Write and read value segments | [`SegmentWriter`], [`ValueSegments`], [`mod@format`] |
 //! | Find, copy and relocate live values; needs the index | `src/store/gc/rewrite.rs` |

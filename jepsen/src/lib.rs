@@ -6,6 +6,7 @@
 pub mod cluster;
 pub mod neighbour;
 pub mod nemesis;
+pub mod random;
 pub mod report;
 pub mod run;
 pub mod space;

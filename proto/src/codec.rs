@@ -15,9 +15,7 @@ use prost::{DecodeError, Message};
 use tonic::Status;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 
-use crate::etcd::TxnRequest;
-use crate::field_count::{Nesting, TXN_SUBMESSAGES};
-use crate::v1::ImportRequest;
+use crate::field_count::{Lists, Nesting};
 use crate::{SUBMESSAGES_MAX, errors};
 
 /// Maximum number of fields in a request with one value. Clients send fewer than 20.
@@ -94,13 +92,14 @@ pub type Decode<T = AnyMessage> = fn(&mut dyn Buf) -> Result<T, Status>;
 
 /// Decodes all of `buffer`, which must be contiguous for a request.
 ///
-/// Errors: INTERNAL without details for a malformed message, as in tonic. INVALID_REQUEST for a transaction
-/// or an import with more than [`SUBMESSAGES_MAX`] submessages, and for a request with one value and more
+/// Errors: INTERNAL without details for a malformed message, as in tonic. INVALID_REQUEST for a request
+/// with lists and more than [`SUBMESSAGES_MAX`] submessages, and for a request with one value and more
 /// than 1,024 fields. Other requests of clients have a low limit on their size.
 pub fn decode<M: Message + Default + 'static>(buffer: &mut dyn Buf) -> Result<M, Status> {
-    let with_lists = [TypeId::of::<TxnRequest>(), TypeId::of::<ImportRequest>()];
-    if buffer.remaining() > SUBMESSAGES_MAX && with_lists.contains(&TypeId::of::<M>()) {
-        let count = TXN_SUBMESSAGES.count(buffer.chunk(), SUBMESSAGES_MAX);
+    if buffer.remaining() > SUBMESSAGES_MAX
+        && let Some(lists) = Lists::of(TypeId::of::<M>())
+    {
+        let count = lists.items.count(buffer.chunk(), SUBMESSAGES_MAX);
         check_submessages(count.map_err(|error| errors::invalid_request("message", &error.to_string()))?)?;
     }
     let malformed = |error: DecodeError| Status::internal(error.to_string());
@@ -215,6 +214,13 @@ mod tests {
 
     use super::*;
     use crate::v1::PipelineRequest;
+
+    #[test]
+    fn a_batch_with_too_many_items_is_refused_before_it_is_decoded() {
+        let empty_items = [0x0a, 0].repeat(SUBMESSAGES_MAX + 1);
+        decode::<crate::v1::BatchGetRequest>(&mut &empty_items[..]).unwrap_err();
+        decode::<crate::v1::BatchWriteRequest>(&mut &empty_items[..]).unwrap_err();
+    }
 
     /// Regression: puts with a million unknown fields each caused an election.
     #[test]

@@ -5,6 +5,7 @@
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use std::any::TypeId;
+use std::fmt;
 
 use prost::DecodeError;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
@@ -14,15 +15,61 @@ use crate::{etcd, v1};
 /// The submessages whose fields count as well, by their field numbers.
 pub struct Nesting(&'static [(u32, &'static Nesting)]);
 
+/// How to count a request with lists, such as a transaction or a batch.
+pub struct Lists {
+    /// Counts the items of its lists, but not their fields.
+    pub items: &'static Nesting,
+    /// Counts all of its fields.
+    pub fields: &'static Nesting,
+}
+
+impl Lists {
+    /// Returns how to count `message`; `None` unless it is a large request with lists.
+    pub fn of(message: TypeId) -> Option<&'static Lists> {
+        let requests = [
+            (TypeId::of::<etcd::TxnRequest>(), &TXN),
+            (TypeId::of::<v1::ImportRequest>(), &TXN),
+            (TypeId::of::<v1::BatchGetRequest>(), &BATCH_GET),
+            (TypeId::of::<v1::BatchWriteRequest>(), &BATCH_WRITE),
+        ];
+        requests
+            .into_iter()
+            .find_map(|(request, lists)| (request == message).then_some(lists))
+    }
+}
+
+impl fmt::Debug for Lists {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // A transaction's nesting is a cycle.
+        f.debug_struct("Lists").finish_non_exhaustive()
+    }
+}
+
+/// The lists of a transaction, or of an import.
+pub static TXN: Lists = Lists {
+    items: &TXN_SUBMESSAGES,
+    fields: &TXN_FIELDS,
+};
+static BATCH_GET: Lists = Lists {
+    items: &FLAT,
+    fields: &FLAT,
+};
+static BATCH_WRITE: Lists = Lists {
+    items: &FLAT,
+    fields: &Nesting(&[(1, &BATCH_OPERATION)]),
+};
+/// A check has the fields of a delete.
+static BATCH_OPERATION: Nesting = Nesting(&[(1, &PUT), (2, &DELETE), (3, &DELETE)]);
+
 static FLAT: Nesting = Nesting(&[]);
 
 /// Counts the comparisons and operations of a transaction, but not their fields. The users and roles of an
 /// import have the numbers of `success` and `failure`.
-pub static TXN_SUBMESSAGES: Nesting = Nesting(&[(2, &OPERATION_SUBMESSAGES), (3, &OPERATION_SUBMESSAGES)]);
+static TXN_SUBMESSAGES: Nesting = Nesting(&[(2, &OPERATION_SUBMESSAGES), (3, &OPERATION_SUBMESSAGES)]);
 static OPERATION_SUBMESSAGES: Nesting = Nesting(&[(4, &TXN_SUBMESSAGES)]);
 
 /// Counts all fields of a transaction. The numbers 6 and 7 are the keys and leases of an import.
-pub static TXN_FIELDS: Nesting = Nesting(&[
+static TXN_FIELDS: Nesting = Nesting(&[
     (1, &FLAT),
     (2, &OPERATION),
     (3, &OPERATION),

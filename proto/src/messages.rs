@@ -5,7 +5,14 @@ use bytes::Bytes;
 use crate::etcd::compare::{CompareTarget, TargetUnion};
 use crate::etcd::request_op::Request;
 use crate::etcd::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest};
-use crate::v1::{GcStatusResponse, Member};
+use crate::v1::{GcStatusResponse, Member, StatusResponse};
+
+impl StatusResponse {
+    /// Returns the size of the data before compression, also for a member of 0.4, which does not report it.
+    pub fn data_bytes(&self) -> u64 {
+        self.original_bytes.max(self.live_bytes)
+    }
+}
 
 impl GcStatusResponse {
     /// Returns the size of the active log segment, which no level includes. `None` while a member of 0.4 runs

@@ -171,6 +171,12 @@ impl Config {
             1024 * MIB,
             range,
         )?;
+        check_bytes(
+            "log-cache-bytes",
+            &mut self.log_cache_bytes,
+            default_log_cache_bytes(self.memory_bytes),
+            MIB..=64 * 1024 * MIB,
+        )?;
         if self.index_cache_bytes == 0 {
             self.index_cache_bytes = (self.memory_bytes / 4).max(32 * MIB);
         }
@@ -191,6 +197,12 @@ impl Config {
         }
         Ok(())
     }
+}
+
+/// Returns the entry cache limit for a member with `memory_bytes`. From 2 GiB on, it holds all large writes
+/// in flight, with space left for a follower that is a few values behind.
+pub(super) fn default_log_cache_bytes(memory_bytes: u64) -> u64 {
+    (memory_bytes / 16).clamp(32 * MIB, 256 * MIB)
 }
 
 /// Replaces 0 by `default`, or by the start of the range if that is more. Then checks the range.

@@ -25,7 +25,7 @@ pub use error::ConfigError;
 pub use etcd_settings::EtcdSettings;
 pub use history::{HistoryConfig, HistoryMode, Retention};
 pub use membership::{Bootstrap, InitialClusterState, OrdinalName, SizeSource, split_ordinal};
-pub use options::{Config, GcMode, LOG_LEVEL, LogFormat, parse_bytes};
+pub use options::{Compression, Config, GcMode, LOG_LEVEL, LogFormat, parse_bytes};
 pub use restore::RestoreOptions;
 pub use sources::{Options, parser, variable_name};
 pub use tls::PortTls;

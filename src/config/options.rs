@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args, ValueEnum};
 use humantime::parse_duration;
+use nezha_vlog::Codec;
 
 use super::addresses::{PortAddr, parse_listen_addr, parse_listen_addr_or_socket, parse_name};
 use super::auth::AuthOptions;
@@ -97,7 +98,7 @@ pub struct Config {
     /// with a different token are refused
     #[arg(long, value_name = "TOKEN", default_value = "", hide_default_value = true)]
     pub cluster_token: String,
-    /// Maximum value size, up to 64MiB
+    /// Maximum value size before compression, up to 64MiB
     #[arg(long, value_name = "BYTES", default_value = "16MiB")]
     #[arg(value_parser = bytes_in(1024..=VALUE_BYTES_CEILING))]
     pub value_bytes_max: u64,
@@ -105,6 +106,10 @@ pub struct Config {
     /// transaction that writes, in bytes.
     #[arg(skip)]
     pub values_bytes_max: u64,
+    /// How this member compresses new values while it is the leader. Every member can read all forms, so you
+    /// can change it at any restart
+    #[arg(long, value_name = "CODEC", default_value = "lz4")]
+    pub compression: Compression,
     /// Memory for the requests, responses, watches and leases of all clients, at least 16MiB [default: an
     /// eighth of the memory of the machine or container, at least 64MiB]
     #[arg(long, value_name = "BYTES", default_value = "0", hide_default_value = true)]
@@ -138,9 +143,11 @@ pub struct Config {
     #[arg(long, hide = true, value_name = "BYTES", default_value = "128MiB")]
     #[arg(value_parser = bytes_in(MIB..=2048 * MIB))]
     pub log_segment_bytes: u64,
-    /// Memory for caching recent log entries, which replication and reads use
-    #[arg(long, hide = true, value_name = "BYTES", default_value = "32MiB")]
-    #[arg(value_parser = bytes_in(MIB..=64 * 1024 * MIB))]
+    /// Memory for caching recent log entries; more than 32MiB is used only for large entries that are not yet
+    /// replicated or applied [default, or 0: a sixteenth of the machine's or cgroup's memory, from 32MiB to
+    /// 256MiB]
+    #[arg(long, hide = true, value_name = "BYTES", default_value = "0")]
+    #[arg(hide_default_value = true, value_parser = parse_bytes)]
     pub log_cache_bytes: u64,
     /// Memory for caching the key index [default, or 0: a quarter of the machine's or cgroup's memory,
     /// divided among the nodes of kvd local]
@@ -279,6 +286,28 @@ pub enum LogFormat {
     Text,
     /// One JSON object per line
     Json,
+}
+
+/// How the leader compresses values.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Compression {
+    /// Store values as they are
+    None,
+    /// LZ4, which takes the least CPU time
+    Lz4,
+    /// Zstandard, which takes the least disk space
+    Zstd,
+}
+
+impl Compression {
+    /// Returns the codec; `None` if values are stored as they are.
+    pub fn codec(self) -> Option<Codec> {
+        match self {
+            Compression::None => None,
+            Compression::Lz4 => Some(Codec::Lz4),
+            Compression::Zstd => Some(Codec::Zstd),
+        }
+    }
 }
 
 /// When GC runs.

@@ -182,6 +182,20 @@ fn nodes_of_one_machine_share_the_memory_for_the_index() {
     assert!(resolve(&["--machine-nodes=0"]).is_err());
 }
 
+/// Regression: two values of the maximum size overflowed the cache, so the leader read them back from disk.
+#[test]
+fn the_log_cache_holds_the_writes_in_flight_unless_memory_is_scarce() {
+    let default = super::check::default_log_cache_bytes;
+    let config = resolve(&[]).unwrap();
+    assert_eq!(config.log_cache_bytes, default(config.memory_bytes));
+    assert!(default(2048 * MIB) > config.values_bytes_max + 2 * config.value_bytes_max);
+    assert_eq!(
+        [0, 512 * MIB, u64::MAX].map(default),
+        [32 * MIB, 32 * MIB, 256 * MIB]
+    );
+    assert_eq!(resolve(&["--log-cache-bytes=1MiB"]).unwrap().log_cache_bytes, MIB);
+}
+
 #[test]
 fn a_read_replica_is_no_initial_member_and_has_no_cluster_size() {
     let common = [

@@ -20,17 +20,17 @@ metric! {
     ))
 }
 metric! {
-    /// Bytes of keys and values in the entries that this member has appended.
+    /// Bytes of keys and values in the entries that this member has appended, before compression.
     PUT_BYTES: IntCounter = register_int_counter!(
         "nezha_put_bytes_total",
-        "Bytes of keys and values that this member has appended to its log."
+        "Bytes of keys and values that this member has appended to its log, before compression."
     )
 }
 metric! {
-    /// Size of the entries that this member has appended: [`PUT_BYTES`] plus their headers and requests.
+    /// Stored size of the entries that this member has appended, with their headers and requests.
     LOG_ENTRY_BYTES: IntCounter = register_int_counter!(
         "nezha_log_entry_bytes_total",
-        "Size of the entries that this member has appended to its log, including their headers."
+        "Size of the entries that this member has appended to its log, with headers and after compression."
     )
 }
 metric! {

@@ -20,9 +20,15 @@ fn with_inline_values(mut entry: vlog::Entry) -> vlog::Entry {
         value_ref: ValueRef {
             segment: SegmentId::new(1),
             offset: 0,
-            value_len: 0,
+            stored_len: 0,
+            original_len: 0,
         },
-        inline: Some(record.value),
+        inline: Some(
+            record
+                .value
+                .into_original()
+                .expect("the leader has compressed it"),
+        ),
     };
     if let Payload::Command(command) = &mut entry.payload {
         *command = Command::WithoutValues {

@@ -206,7 +206,11 @@ fn single_key_txn(key: &Bytes, write: Operation, precondition: Option<u64>) -> T
 }
 
 /// `request`: `None` for a plain put with a tag.
-fn encode(Author { caller, tag }: Author, request: Option<Request>, values: &[(Bytes, Bytes)]) -> Command {
+fn encode(author: Author, request: Option<Request>, values: &[(Bytes, Bytes)]) -> Command {
+    Command::with_request(&encode_request(author, request), values)
+}
+
+fn encode_request(Author { caller, tag }: Author, request: Option<Request>) -> Vec<u8> {
     let of_tag = tag.map(|_| feature_level::WRITE_IDS);
     let level = of_tag.max(request.as_ref().map(feature_level::needed_by));
     let header = Header {
@@ -221,7 +225,7 @@ fn encode(Author { caller, tag }: Author, request: Option<Request>, values: &[(B
         .encode_length_delimited(&mut bytes)
         .and_then(|()| request.encode(&mut bytes))
         .expect("a vector grows");
-    Command::with_request(&bytes, values)
+    bytes
 }
 
 /// Returns the header in the request of a command; the default if it has no valid one.
@@ -236,9 +240,15 @@ pub fn author_of(request: &[u8]) -> Author {
     Author::from(&header_of(request))
 }
 
-/// Returns the feature level that a command with this request needs.
-pub fn needed_level(request: &[u8]) -> u32 {
-    header_of(request).feature_level.max(feature_level::FIRST)
+/// Returns the feature level that a command needs. Its header states only the level of its request, because
+/// compressed records describe themselves, and older releases refuse to decode them.
+pub fn needed_level(command: &Command) -> u32 {
+    let of_records = if command.has_compressed_values() {
+        feature_level::COMPRESSION
+    } else {
+        feature_level::FIRST
+    };
+    header_of(command.request()).feature_level.max(of_records)
 }
 
 /// Decodes the request of the command at `log_index`, which is not in the compact form.
@@ -269,12 +279,11 @@ fn decode_parts(bytes: &Bytes, log_index: u64) -> Result<(Header, Cow<'static, R
 pub fn redact(entry: &mut Entry) -> Result<(), IndexError> {
     let log_index = entry.log_id.index;
     if let Payload::Command(command) = &mut entry.payload
-        && needed_level(command.request()) >= feature_level::V0_3
+        && header_of(command.request()).feature_level >= feature_level::V0_3
     {
         let (header, mut request) = decode_request(&Bytes::copy_from_slice(command.request()), log_index)?;
         if token_key::redact_request(&mut request) {
-            let values = Vec::from_iter(command.records().map(|record| (record.key, record.value)));
-            *command = encode(Author::from(&header), Some(request), &values).seal(log_index);
+            *command = command.with_other_request(&encode_request(Author::from(&header), Some(request)));
         }
     }
     Ok(())
@@ -328,7 +337,7 @@ mod tests {
         let command = put(author, "key".into(), "value".into(), 0, None);
         let request = Bytes::copy_from_slice(command.request());
         assert_eq!(
-            (request.len(), needed_level(&request)),
+            (request.len(), needed_level(&command)),
             (16, feature_level::WRITE_IDS)
         );
         assert_eq!(author_of(&request), author);
@@ -336,6 +345,18 @@ mod tests {
         assert!(
             decode_request(&Bytes::from_static(&[0]), 1).is_err(),
             "without a tag"
+        );
+    }
+
+    #[test]
+    fn only_a_command_with_a_compressed_value_needs_the_level_of_compression() {
+        let level = |len| {
+            let command = put(Caller::ANONYMOUS, "key".into(), vec![7; len].into(), 0, None);
+            needed_level(&command.compress(nezha_vlog::Codec::Lz4))
+        };
+        assert_eq!(
+            (level(10), level(1000)),
+            (feature_level::FIRST, feature_level::COMPRESSION)
         );
     }
 

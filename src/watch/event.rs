@@ -106,7 +106,7 @@ impl Event {
     pub(super) fn encoded_len_max(&self, prev_kv: bool) -> usize {
         const METADATA_BYTES_MAX: usize = 64;
         let pair = |entry: Option<&IndexEntry>| {
-            METADATA_BYTES_MAX + self.change.key.len() + entry.map_or(0, IndexEntry::value_len)
+            METADATA_BYTES_MAX + self.change.key.len() + entry.map_or(0, IndexEntry::original_len)
         };
         self.entries(prev_kv).map(pair).sum()
     }
@@ -136,7 +136,7 @@ impl Event {
                 return part.len();
             }
             match entry {
-                Some(entry) => field_len(entry.key_value_len(&self.change.key, entry.value_len())),
+                Some(entry) => field_len(entry.key_value_len(&self.change.key, entry.original_len())),
                 None => 2 + field_len(self.key_value(None, Bytes::new()).encoded_len()),
             }
         };
@@ -255,7 +255,7 @@ impl WatchReaders {
         let super_version = LazyCell::new(|| self.store.super_version());
         let encode = |event: &Arc<Event>| {
             event.encode(prev_kv, |entry| {
-                if entry.value_len() > PIECE_BYTES || !event.files.is(&super_version) {
+                if entry.original_len() > PIECE_BYTES || !event.files.is(&super_version) {
                     return Ok(None);
                 }
                 Ok(super_version.try_read(entry, &event.change.key)?)

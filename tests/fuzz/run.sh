@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 
 seconds=${1:?usage: run.sh SECONDS [TARGET...]}
-targets=(authority etcd-snapshot gateway log transaction value-segment)
+targets=(authority etcd-snapshot gateway log record transaction value-segment)
 if [ "$#" -gt 1 ]; then targets=("${@:2}"); fi
 
 # Cargo keeps the crates that this wrapper compiles apart from those of other builds.

@@ -18,8 +18,10 @@ mod planted_bugs;
 /// The calls of both APIs, at the leader and at followers.
 mod api {
     mod alarms;
+    mod batches;
     mod calls;
     pub(crate) mod clocks;
+    pub(crate) mod compression;
     mod etcd;
     pub(crate) mod followers;
     mod forwarding;
@@ -69,7 +71,7 @@ mod failover {
     mod links;
     mod sites;
     mod transactions;
-    mod write_ids;
+    pub mod write_ids;
 }
 
 /// Corrupt files, replicas that differ, and recovery.

@@ -52,6 +52,12 @@ pub enum DecodeError {
     /// The record is valid, but belongs to another key.
     #[error("the record belongs to another key")]
     KeyMismatch,
+    /// The checksum of a record is right, but its value cannot be decompressed.
+    #[error("the compressed value does not yield its original {original_len} bytes")]
+    Decompression {
+        /// The length that the record states.
+        original_len: u32,
+    },
     /// The footer is valid, but differs from the groups of its segment.
     #[error("the footer does not match the groups of the segment")]
     FooterMismatch,
@@ -100,7 +106,7 @@ pub enum Error {
     #[error(
         "{} has format version {found}, this build supports versions {} to {supported}",
         path.display(),
-        crate::format::UNPREPARED_VERSION
+        crate::format::BASE_VERSION
     )]
     UnknownVersion {
         /// Path of the segment file.

@@ -104,6 +104,15 @@ pub struct ValueRef {
     pub segment: SegmentId,
     /// Offset of the value record, in bytes from the segment start.
     pub offset: u64,
-    /// Length of the value in bytes, without record header and key.
-    pub value_len: u32,
+    /// Length of the value in the record, in bytes, without record header and key.
+    pub stored_len: u32,
+    /// Length of the value that the client wrote, in bytes.
+    pub original_len: u32,
+}
+
+impl ValueRef {
+    /// Whether the value is compressed, which always makes it shorter.
+    pub fn is_compressed(&self) -> bool {
+        self.stored_len != self.original_len
+    }
 }

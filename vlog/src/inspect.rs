@@ -424,11 +424,7 @@ impl Inspector<'_> {
                 Ok(record) => {
                     self.report.records += 1;
                     (self.visit)(Item::Record {
-                        value_ref: ValueRef {
-                            segment: id,
-                            offset,
-                            value_len: layout.header.value_len,
-                        },
+                        value_ref: record.value_ref(id, offset),
                         log_id: frame.header.log_id,
                         record,
                     });

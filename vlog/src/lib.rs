@@ -58,6 +58,7 @@ pub mod recover;
 mod write;
 
 pub use entry::command::{Command, RecordRef};
+pub use entry::compression::{Codec, NONBLOCKING_BYTES_MAX, StoredValue};
 pub use entry::record::{Record, decode_record, encode_record, record_len, verify_record};
 pub use entry::{Entry, Payload};
 pub use error::{DecodeError, Error};

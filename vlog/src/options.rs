@@ -10,7 +10,8 @@ use crate::error::Error;
 pub struct Options {
     /// Size at which a segment is sealed, in bytes. Default 128 MiB, range 4 KiB to 2 GiB.
     pub segment_bytes: u64,
-    /// Entry cache size in bytes. Entries that are not yet durable stay cached even beyond it. Default
+    /// Entry cache limit in bytes. Entries that are not yet durable stay cached even beyond it. More than
+    /// 32 MiB is used only for large entries that are still needed: see [`crate::Log::trim_cache`]. Default
     /// 32 MiB, at most 64 GiB.
     pub cache_bytes: u64,
     /// Group size limit in bytes. A larger append becomes a group of its own. Default 8 MiB, range 1 byte to

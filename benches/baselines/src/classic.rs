@@ -10,13 +10,13 @@ use bytes::Bytes;
 use nezha_store::DiskBudget;
 use nezha_store::index::{
     AppliedState, Engine, Index, IndexEntry, IndexEntryMeta, IndexError, IndexView, RowVisitor, ScanRange,
-    ValueLocation, WriteSet,
+    ValueLocation, WriteSet, memory_only_reads,
 };
 use nezha_vlog::{LogId, SegmentId};
 use parking_lot::{Mutex, MutexGuard};
 use rocksdb::{
     ColumnFamilyDescriptor, DB, DBPinnableSlice, ErrorKind, FlushOptions, IteratorMode, ReadOptions,
-    ReadTier, WriteBatch, WriteOptions,
+    WriteBatch, WriteOptions,
 };
 
 use super::format::{self, Malformed};
@@ -80,8 +80,6 @@ impl ClassicIndex {
         let db = DB::open_cf_descriptors(options, dir, [family]).map_err(|e| failure("open", dir, &e))?;
         let is_new = check_format(&db, dir)?;
         let state = read_state(dir, |key| db.get(key))?;
-        let mut in_memory = ReadOptions::default();
-        in_memory.set_read_tier(ReadTier::BlockCache);
         let index = ClassicIndex {
             db,
             dir: dir.to_path_buf(),
@@ -91,7 +89,7 @@ impl ClassicIndex {
                 flushed: state.applied,
                 state,
             }),
-            in_memory,
+            in_memory: memory_only_reads(),
         };
         if is_new {
             let mut batch = WriteBatch::default();
@@ -126,6 +124,16 @@ impl ClassicIndex {
                 .transpose()
         };
         found.into_iter().map(record).collect()
+    }
+
+    fn view_with(&self, options: fn() -> ReadOptions) -> Result<Box<dyn IndexView + '_>, IndexError> {
+        let rocks_snapshot = self.db.snapshot();
+        let state = read_state(&self.dir, |key| rocks_snapshot.get_opt(key, options()))?;
+        Ok(Box::new(ClassicView {
+            index: self,
+            rocks_snapshot,
+            state,
+        }))
     }
 
     fn row(&self, bytes: &[u8]) -> Result<IndexEntry, IndexError> {
@@ -235,13 +243,11 @@ impl Index for ClassicIndex {
     }
 
     fn view(&self) -> Result<Box<dyn IndexView + '_>, IndexError> {
-        let rocks_snapshot = self.db.snapshot();
-        let state = read_state(&self.dir, |key| rocks_snapshot.get(key))?;
-        Ok(Box::new(ClassicView {
-            index: self,
-            rocks_snapshot,
-            state,
-        }))
+        self.view_with(ReadOptions::default)
+    }
+
+    fn view_nonblocking(&self) -> Result<Box<dyn IndexView + '_>, IndexError> {
+        self.view_with(memory_only_reads)
     }
 
     /// With a WAL it is enough to sync that.
@@ -284,6 +290,36 @@ struct ClassicView<'a> {
     state: AppliedState,
 }
 
+impl ClassicView<'_> {
+    fn scan_with(
+        &self,
+        mut options: ReadOptions,
+        range: &ScanRange,
+        visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
+    ) -> Result<(), IndexError> {
+        let (from, to) = (lower_bound(&range.start), upper_bound(&range.end));
+        if from >= to {
+            return Ok(());
+        }
+        options.set_iterate_lower_bound(from);
+        options.set_iterate_upper_bound(to);
+        let mut rows = self.rocks_snapshot.raw_iterator_opt(options);
+        if range.reverse {
+            rows.seek_to_last()
+        } else {
+            rows.seek_to_first()
+        }
+        while let Some((key, row)) = rows.item() {
+            let key = Bytes::copy_from_slice(key.get(1..).unwrap_or_default());
+            if visit(key, self.index.row(row)?).is_break() {
+                break;
+            }
+            if range.reverse { rows.prev() } else { rows.next() }
+        }
+        rows.status().map_err(|e| failure("scan", &self.index.dir, &e))
+    }
+}
+
 impl IndexView for ClassicView<'_> {
     fn seek_history(&self, _: u64, _: &[u8], _: bool) -> Result<Option<(Bytes, Bytes)>, IndexError> {
         unreachable!("a classic store has no history")
@@ -308,27 +344,15 @@ impl IndexView for ClassicView<'_> {
         range: &ScanRange,
         visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
     ) -> Result<(), IndexError> {
-        let (from, to) = (lower_bound(&range.start), upper_bound(&range.end));
-        if from >= to {
-            return Ok(());
-        }
-        let mut options = ReadOptions::default();
-        options.set_iterate_lower_bound(from);
-        options.set_iterate_upper_bound(to);
-        let mut rows = self.rocks_snapshot.raw_iterator_opt(options);
-        if range.reverse {
-            rows.seek_to_last()
-        } else {
-            rows.seek_to_first()
-        }
-        while let Some((key, row)) = rows.item() {
-            let key = Bytes::copy_from_slice(key.get(1..).unwrap_or_default());
-            if visit(key, self.index.row(row)?).is_break() {
-                break;
-            }
-            if range.reverse { rows.prev() } else { rows.next() }
-        }
-        rows.status().map_err(|e| failure("scan", &self.index.dir, &e))
+        self.scan_with(ReadOptions::default(), range, visit)
+    }
+
+    fn scan_nonblocking(
+        &self,
+        range: &ScanRange,
+        visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
+    ) -> Result<(), IndexError> {
+        self.scan_with(memory_only_reads(), range, visit)
     }
 
     fn system_row(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError> {
@@ -422,6 +446,7 @@ fn failure(op: &'static str, dir: &Path, error: &rocksdb::Error) -> IndexError {
     let dir = dir.to_path_buf();
     let detail = error.to_string();
     match error.kind() {
+        ErrorKind::Incomplete => IndexError::WouldBlock,
         ErrorKind::Corruption => IndexError::Corruption {
             file: dir,
             offset: 0,

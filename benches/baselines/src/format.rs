@@ -188,17 +188,20 @@ pub(super) fn encode_outline(meta: &IndexEntryMeta) -> Vec<u8> {
     out.put_u64_le(meta.create_revision);
     out.put_u64_le(meta.mod_revision);
     out.put_u64_le(meta.version);
-    out.put_u64_le(meta.value_len as u64);
+    out.put_u64_le(meta.original_len as u64);
     out
 }
 
 pub(super) fn decode_outline(bytes: &[u8]) -> Result<IndexEntryMeta, Malformed> {
     let mut fields = Fields::of("meta", bytes);
+    let (create_revision, mod_revision, version) = (fields.number()?, fields.number()?, fields.number()?);
+    let value_len = usize::try_from(fields.number()?).map_err(|_| fields.malformed())?;
     let meta = IndexEntryMeta {
-        create_revision: fields.number()?,
-        mod_revision: fields.number()?,
-        version: fields.number()?,
-        value_len: usize::try_from(fields.number()?).map_err(|_| fields.malformed())?,
+        create_revision,
+        mod_revision,
+        version,
+        original_len: value_len,
+        stored_len: value_len,
         lease: 0,
         segment: None,
     };
@@ -249,6 +252,7 @@ mod tests {
             max_node_id: 4,
             keys: 5,
             live_bytes: 6,
+            saved_bytes: 0,
             next_value_segment: 7,
             feature_level: 9,
             history: Default::default(),

@@ -118,14 +118,17 @@ impl Baseline {
         Arc::new(ClassicEngine::new(options, wal))
     }
 
-    /// Adjusts the defaults of gc and of the space bound to this system. No system has a history, because
-    /// classic stores cannot.
+    /// Adjusts the defaults of gc and of the space bound to this system. No system has a history or
+    /// compresses its log, because classic stores cannot.
     pub fn adjust(self, options: &mut Options) {
         options.set_default("history", "off");
+        options.set_default("compression", "none");
         if self.storage == Storage::NezhaNogc {
             options.set("gc", "manual");
         }
         if self.storage.wal().is_some() {
+            // A compressed value would stay in the log instead of moving to the classic store.
+            options.set("compression", "none");
             options.set_default("space-floor-bytes", CLASSIC_SPACE_FLOOR_BYTES.to_string());
         }
     }

@@ -43,12 +43,9 @@ fn key(number: usize) -> Bytes {
     Bytes::from(format!("key{number:04}"))
 }
 
-/// Incompressible enough, and different in each round.
+/// Incompressible, and different in each round.
 fn value(number: usize, round: usize, length: usize) -> Bytes {
-    let seed = number * 7_919 + round * 104_729;
-    (0..length)
-        .map(|at| (seed.wrapping_add(at).wrapping_mul(2_654_435_761) >> 11) as u8)
-        .collect()
+    nezha_jepsen::random::bytes((round * KEYS + number) as u64, length).into()
 }
 
 /// One round: most keys are put, each eleventh is deleted.
@@ -250,20 +247,31 @@ fn a_directory_of_another_kind_of_store_is_refused() {
 fn the_version_names_system_and_settings() {
     let tuned = Baseline::new(Storage::OriginalSynced, Settings::Tuned);
     assert!(tuned.to_string().ends_with(" baseline original-synced tuned"));
-    assert_eq!(tuned.parts(0).version, tuned.to_string());
+    assert_eq!(tuned.parts(1 << 20).version, tuned.to_string());
 }
 
 #[test]
-fn only_defaults_are_adjusted() {
+fn stated_options_are_kept_where_they_can_work() {
     let adjusted = |storage, options: Options| {
         let mut options = options;
         Baseline::new(storage, Settings::Tuned).adjust(&mut options);
         options
     };
-    let without_history = Options::from([("history", "off")]);
-    assert_eq!(adjusted(Storage::Nezha, Options::default()), without_history);
-    let without_gc = Options::from([("history", "off"), ("gc", "manual")]);
+    let plain = Options::from([("history", "off"), ("compression", "none")]);
+    assert_eq!(adjusted(Storage::Nezha, Options::default()), plain);
+    let without_gc = Options::from([("history", "off"), ("compression", "none"), ("gc", "manual")]);
     assert_eq!(adjusted(Storage::NezhaNogc, Options::default()), without_gc);
-    let stated = Options::from([("history", "on"), ("space-floor-bytes", "1GiB")]);
-    assert_eq!(adjusted(Storage::Pasv, stated.clone()), stated);
+    let stated = |codec| {
+        Options::from([
+            ("history", "on"),
+            ("space-floor-bytes", "1GiB"),
+            ("compression", codec),
+        ])
+    };
+    assert_eq!(adjusted(Storage::Nezha, stated("lz4")), stated("lz4"));
+    assert_eq!(
+        adjusted(Storage::Pasv, stated("lz4")),
+        stated("none"),
+        "a classic store cannot compress"
+    );
 }

@@ -59,6 +59,7 @@ pub const YCSB_EXAMPLES: &str = "\
 Examples (each as `kvctl bench ycsb ...` or `ycsb ...`):
   ycsb all
   ycsb all --threads 64 -p fieldcount=1 -p fieldlength=4096
+  ycsb all -p valueformat=json
   ycsb load --workload a -p recordcount=100000 --threads 64
   ycsb run --workload d -p recordcount=100000 -p maxexecutiontime=30 -s
   ycsb run -P workloads/workloadb -P my.properties -threads 64 -target 5000
@@ -68,7 +69,8 @@ for 3 seconds. It reports throughput, latency and write amplification: the bytes
 disk per byte put.
 
 `load` and `run` use YCSB's default record of 10 fields with 100 bytes each. So does `all` once you set a \
-property for the record size, so set both fieldcount and fieldlength.
+property for the record size, so set both fieldcount and fieldlength. Values are random bytes, \
+unless -p valueformat=json selects compressible JSON text.
 
 Give `load` and `run` the same record and key properties. An update reads the record, changes one field \
 and writes it back; with -p writeallfields=true it is a single write.";
@@ -152,7 +154,7 @@ pub struct YcsbArgs {
     #[arg(long, value_name = "N", default_value_t = 4)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub connections: u32,
-    /// Timeout for each operation, in seconds.
+    /// Timeout for each operation, in seconds; one above 64 KiB gets another minute per MiB.
     #[arg(long, value_name = "S", default_value_t = 10.0, value_parser = parse_some_seconds)]
     pub op_timeout: f64,
     /// Print one JSON line instead of YCSB's report.

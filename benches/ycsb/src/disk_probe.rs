@@ -20,7 +20,7 @@ use crate::{
     errors::BenchError,
     histogram::{Latencies, LatencySummary},
     size::format_size,
-    values::Values,
+    values::{ValueFormat, Values},
 };
 
 /// Offset, length and memory of a direct write are multiples of this.
@@ -82,7 +82,7 @@ fn probe(args: &DiskArgs) -> anyhow::Result<DiskReport> {
     fs::create_dir_all(&args.dir).with_context(|| format!("cannot create {}", args.dir.display()))?;
     let size = usize::try_from(args.size).context("--size does not fit this machine")?;
     let length = size + DIRECT_BLOCK;
-    let values = Values::new(length);
+    let values = Values::new(ValueFormat::Random, length);
     // No writer starts before all are ready and the blocks to overwrite are allocated.
     let ready = Arc::new(Barrier::new(args.writers as usize));
     let duration = Duration::from_secs_f64(args.seconds);

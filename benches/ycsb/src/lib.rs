@@ -18,6 +18,7 @@ mod disk_probe;
 mod driver;
 mod errors;
 mod histogram;
+mod json_orders;
 mod report;
 mod runner;
 mod size;

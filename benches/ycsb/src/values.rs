@@ -4,6 +4,8 @@
 use bytes::Bytes;
 use rand::{Rng, SeedableRng, rngs::Xoshiro256PlusPlus};
 
+use crate::json_orders;
+
 /// Number of offsets at which a value can start. It far exceeds a compressor's window.
 const STARTS: u64 = 32 << 20;
 /// Every process must derive the same bytes: a run verifies what an earlier load wrote.
@@ -24,6 +26,15 @@ pub(crate) fn hash_bytes(bytes: &[u8]) -> u64 {
     })
 }
 
+/// What values consist of: the property `valueformat`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ValueFormat {
+    /// Incompressible bytes.
+    Random,
+    /// An excerpt of JSON documents, which starts and ends anywhere in one.
+    Json,
+}
+
 /// The pool of bytes.
 #[derive(Debug, Clone)]
 pub(crate) struct Values {
@@ -31,17 +42,25 @@ pub(crate) struct Values {
 }
 
 impl Values {
-    /// A pool for values of up to `bytes_max` bytes. Takes a few tens of milliseconds and `32 MiB +
+    /// A pool for values of up to `bytes_max` bytes. Takes a fraction of a second and `32 MiB +
     /// bytes_max` of memory.
-    pub(crate) fn new(bytes_max: usize) -> Values {
-        let mut pool = vec![0; STARTS as usize + bytes_max];
-        Xoshiro256PlusPlus::seed_from_u64(SEED).fill_bytes(&mut pool);
+    pub(crate) fn new(format: ValueFormat, bytes_max: usize) -> Values {
+        let length = STARTS as usize + bytes_max;
+        let mut random = Xoshiro256PlusPlus::seed_from_u64(SEED);
+        let pool = match format {
+            ValueFormat::Random => {
+                let mut pool = vec![0; length];
+                random.fill_bytes(&mut pool);
+                pool
+            }
+            ValueFormat::Json => json_orders::generate(&mut random, length),
+        };
         Values {
             pool: Bytes::from(pool),
         }
     }
 
-    /// The `length` bytes that follow from `seed`: incompressible, and the same in every process.
+    /// The `length` bytes that follow from `seed`. They are the same in every process.
     ///
     /// Panics: if `length` is above the pool's `bytes_max`.
     pub(crate) fn window(&self, seed: u64, length: usize) -> &[u8] {
@@ -61,8 +80,8 @@ mod tests {
 
     #[test]
     fn values_follow_from_the_seed_alone() {
-        let small = Values::new(256);
-        let large = Values::new(70_000);
+        let small = Values::new(ValueFormat::Random, 256);
+        let large = Values::new(ValueFormat::Random, 70_000);
         for seed in 0..50 {
             assert_eq!(small.window(seed, 256), &large.window(seed, 70_000)[..256]);
             assert_ne!(small.window(seed, 256), small.window(seed + 1, 256));
@@ -72,7 +91,7 @@ mod tests {
 
     #[test]
     fn bytes_of_the_pool_are_spread_evenly() {
-        let values = Values::new(1 << 20);
+        let values = Values::new(ValueFormat::Random, 1 << 20);
         let mut counts = [0_u32; 256];
         for byte in values.window(7, 1 << 20) {
             counts[usize::from(*byte)] += 1;

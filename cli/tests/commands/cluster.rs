@@ -8,7 +8,7 @@ use nezha_api::v1::CorruptFile;
 use crate::support::{Fake, Kvd, Output, Server, closed_endpoint};
 
 const HEADER: &str =
-    "NODE ENDPOINT ROLE VOTER TERM APPLIED LAG KEYS LIVE ON DISK FREE INDEX HITS VERSION ERRORS";
+    "NODE ENDPOINT ROLE VOTER TERM APPLIED LAG KEYS ORIGINAL LIVE ON DISK FREE INDEX HITS VERSION ERRORS";
 
 #[test]
 fn status_of_a_healthy_cluster() {
@@ -19,7 +19,7 @@ fn status_of_a_healthy_cluster() {
     let row = |at: usize, role: &str, applied: u64, lag: u64| {
         let endpoint = &nodes[at].endpoint;
         let id = at + 1;
-        format!("n{id} {endpoint} {role} yes 3 {applied} {lag} 12 3MiB 5MiB 7GiB 97.5% 0.1.0 -")
+        format!("n{id} {endpoint} {role} yes 3 {applied} {lag} 12 9MiB 3MiB 5MiB 7GiB 97.5% 0.1.0 -")
     };
     let expected = [
         "The cluster is healthy: 3 of 3 voters are reachable, leader n1 (term 3).".to_owned(),
@@ -87,6 +87,7 @@ fn an_unreachable_member_stays_in_the_table() {
     );
     assert_eq!(json["members"][2]["reachable"], false);
     assert_eq!(json["problems"][0]["kind"], "unreachable");
+    assert_eq!(json["members"][0]["original_bytes"], 9 << 20);
     assert_eq!(json["members"][0]["live_bytes"], 3 << 20);
     assert_eq!(json["cluster_id"], "0000000000000abc");
 }
@@ -351,12 +352,12 @@ fn health_of_one_member() {
 fn health_of_a_hanging_or_unreachable_member() {
     let server = Fake::one();
     server.state.lock().hang = true;
-    let hung = server.run(&["--timeout", "1s", "health"]);
+    let hung = server.run_to_timeout(&["--timeout", "1s", "health"]);
     assert_eq!(hung.code, Some(6), "{hung:?}");
     let closed = closed_endpoint();
     let lost = closed.run(&["health"]);
     lost.is(6, lost.text());
     assert!(lost.text().contains("refused"), "{lost:?}");
-    let lost = closed.run(&["--timeout", "1s", "health", "--cluster"]);
+    let lost = closed.run_to_timeout(&["--timeout", "1s", "health", "--cluster"]);
     lost.is(3, "");
 }

@@ -43,7 +43,7 @@ fn exit_codes_of_errors() {
     ];
     for (status, timeout, code, text) in cases {
         server.fail_with(status.into());
-        let output = server.run(&["--timeout", timeout, "put", "k", "v"]);
+        let output = server.run_to_timeout(&["--timeout", timeout, "put", "k", "v"]);
         output.is(code, "");
         assert!(output.stderr.contains(text), "{output:?}");
         assert!(
@@ -53,14 +53,32 @@ fn exit_codes_of_errors() {
     }
 }
 
+/// Regression: a large file was refused with a limit of 64 MiB, and then its 20 MiB pieces with another one.
+#[test]
+fn an_oversized_value_is_refused_with_the_limit_of_the_cluster() {
+    let server = Kvd::start_with("--value-bytes-max=1MiB");
+    for (bytes, limit) in [
+        ((1 << 20) + 1, "1048576"),
+        (5 << 20, "1048576"),
+        ((64 << 20) + 1, "limit 1MiB"),
+    ] {
+        let output = server.run_with_input(&["put", "k", "-"], &vec![0; bytes]);
+        let stderr = &output.is(4, "").stderr;
+        assert!(
+            stderr.contains(limit) && stderr.contains("examples/files.rs"),
+            "{stderr}"
+        );
+    }
+}
+
 #[test]
 fn timeouts() {
     let server = Fake::one();
     server.state.lock().hang = true;
-    let write = server.run(&["--timeout", "2s", "put", "k", "v"]);
+    let write = server.run_to_timeout(&["--timeout", "2s", "put", "k", "v"]);
     write.is(5, "");
     assert!(write.stderr.contains("outcome unknown"), "{write:?}");
-    let read = server.run(&["--timeout", "2s", "get", "k"]);
+    let read = server.run_to_timeout(&["--timeout", "2s", "get", "k"]);
     read.is(5, "");
     assert!(read.stderr.contains("no response"), "{read:?}");
 }
@@ -124,7 +142,7 @@ fn a_timeout_ends_commands_that_wait_without_a_limit() {
 #[test]
 fn refused_connections_are_listed_for_each_endpoint() {
     let closed = [closed_endpoint(), closed_endpoint()];
-    let output = closed.join(",").run(&["--timeout", "2s", "get", "k"]);
+    let output = closed.join(",").run_to_timeout(&["--timeout", "2s", "get", "k"]);
     output.is(3, "");
     for endpoint in closed {
         assert!(output.stderr.contains(&format!("{endpoint}: ")), "{output:?}");

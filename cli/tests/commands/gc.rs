@@ -465,7 +465,7 @@ fn pause_ends_the_wait() {
 fn timeout_ends_the_wait() {
     let node = Fake::one();
     play(&node, [idle(), busy(1)]);
-    let run = node.run(&["--timeout", "3s", "gc", "run", "--wait"]);
+    let run = node.run_to_timeout(&["--timeout", "3s", "gc", "run", "--wait"]);
     run.is(5, "");
     assert!(
         run.stderr
@@ -482,7 +482,8 @@ fn member_becomes_unreachable_during_the_wait() {
     let args = ["--endpoints", &endpoint, "--timeout", "5s", "gc", "run", "--wait"];
     let child = command(&args, &[]).spawn().unwrap();
     let begun = Instant::now();
-    while requests(&node).is_empty() {
+    // The second status request shows that kvctl has received the response to GcRun.
+    while node.calls(&["GcStatus"]).len() < 2 {
         assert!(begun.elapsed() < Duration::from_secs(30));
         std::thread::sleep(Duration::from_millis(10));
     }

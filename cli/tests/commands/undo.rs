@@ -7,6 +7,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::process::Command;
 
 use nezha_client::{Client, ClientOptions};
+use nezha_jepsen::random;
 use serde_json::json;
 
 use crate::auth::{enable, run_as, with_users};
@@ -162,8 +163,10 @@ async fn another_lease_is_a_change() {
 #[test]
 fn a_revert_survives_the_compaction_that_it_causes() {
     let server = Kvd::start_with("--history-bytes-max=1MiB --max-txn-ops=1");
-    for value in ["old".to_owned(), "x".repeat(3 << 20)] {
-        server.insert(&[("k1", &value), ("k2", &value), ("k3", &value)]);
+    for value in [b"old".to_vec(), random::bytes(1, 3 << 20)] {
+        for key in ["k1", "k2", "k3"] {
+            server.run_with_input(&["put", key, "-"], &value).is(0, "OK\n");
+        }
     }
     run(&server, 0, "revert k --rev 4 --yes");
     run(&server, 0, "scan").is(0, "k1\told\nk2\told\nk3\told\n");
@@ -281,11 +284,13 @@ fn a_delete_of_a_prefix_prints_a_command_that_undoes_it() {
 }
 
 #[test]
-fn a_delete_prints_no_command_if_the_history_lacks_the_values() {
+fn a_delete_that_the_history_cannot_hold_is_reported_as_final() {
     for options in ["--history=off", "--history-bytes-max=1MiB"] {
         let server = Kvd::start_with(options);
-        server.insert(&[("a/1", &"v".repeat(2 << 20))]);
-        assert_eq!(undo_command(&server, &["--prefix", "a/"]), None, "{options}");
+        let value = random::bytes(1, 2 << 20);
+        server.run_with_input(&["put", "a/1", "-"], &value).is(0, "OK\n");
+        let deleted = server.run(&["del", "--prefix", "a/"]);
+        contains(&deleted.prints("1\n").stderr, &["is final", "all other keys"]);
     }
 }
 

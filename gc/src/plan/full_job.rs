@@ -5,9 +5,9 @@
 
 use super::job::{GcJob, GcReason};
 use super::job_builder::JobBuilder;
-use super::levels::Levels;
+use super::levels::{Levels, SortedSegment};
 use super::limits::Limits;
-use super::segment_stat::{LEVEL_BOTTOM, SegmentStat};
+use super::segment_stat::{LEVEL_BOTTOM, LEVEL_RUNS, SegmentStat};
 
 /// Plans a job that merges all eligible segments of L0, L1 and L2 into L2.
 ///
@@ -18,23 +18,24 @@ pub fn plan_full(stats: &[SegmentStat], limits: &Limits) -> Option<GcJob> {
     if super::plan_empty(stats).is_some() {
         return None;
     }
-    let levels = Levels::new(stats, limits);
-    let all_of_l2 = 0..levels.l2.len();
-    let mut job = JobBuilder::new(LEVEL_BOTTOM, u64::MAX);
+    let levels = Levels::new(stats);
+    let has_overlap = levels.overlap(|_| true) > 1;
+    let mut job = JobBuilder::default();
     levels.l0.iter().for_each(|stat| job.push(stat));
-    let log_bytes = job.copy_bytes;
-    let l1 = levels.l1.iter().filter(|segment| segment.stat.eligible);
-    l1.for_each(|segment| job.push(segment.stat));
-    let unsorted_bytes = if levels.overlap() > 1 {
-        job.copy_bytes
-    } else {
-        log_bytes
-    };
-    levels.l2_segments(&all_of_l2).for_each(|stat| job.push(stat));
+    let mut unsorted_bytes = job.copy_bytes;
+    for SortedSegment { stat, .. } in &levels.sorted {
+        match (stat.eligible, stat.level) {
+            // The outputs would overlap it.
+            (false, LEVEL_BOTTOM) => return None,
+            (false, _) => continue,
+            (true, LEVEL_RUNS) if has_overlap => unsorted_bytes += stat.live_bytes,
+            (true, _) => {}
+        }
+        job.push(stat);
+    }
     // A small store fits into ordinary jobs. Few unsorted values may overlap only a small part of L2.
     let is_useful = job.copy_bytes > limits.space_floor_bytes / 4 && unsorted_bytes > job.copy_bytes / 10;
     // The other half of the space is for the writes during the job.
-    let is_safe =
-        job.copy_bytes <= limits.available_bytes / 2 && levels.l2_totals(&all_of_l2).ineligible == 0;
-    (is_useful && is_safe).then(|| job.build(GcReason::Full, &levels, limits))
+    let fits = job.copy_bytes <= limits.available_bytes / 2;
+    (is_useful && fits).then(|| job.build(GcReason::Full, &levels))
 }

@@ -22,7 +22,7 @@ pub enum GcReason {
     Overlap,
     /// Many value segments are far below their usual size.
     SmallFiles,
-    /// The store has outgrown its memory: see [`super::Background`].
+    /// The store has outgrown its memory: see [`super::Limits::for_background`].
     Background,
     /// A manual run sorts the whole store: see [`super::plan_full`].
     Full,
@@ -61,8 +61,7 @@ pub struct GcJob {
     /// Sorted keys at which the job starts a new output, even if the current one has not reached
     /// [`super::Limits::segment_bytes`].
     ///
-    /// In L2, they keep the outputs from overlapping the segments that stay. In L1, they align the outputs
-    /// with the boundaries of L2, so that each can later be merged on its own.
+    /// They keep an output from spanning the segments between two inputs, which would add to the overlap.
     pub split_keys: Vec<Bytes>,
     /// Total size of the inputs in bytes.
     pub input_bytes: u64,

@@ -6,7 +6,7 @@
 //! ```text
 //! L0  sealed log segments, in arrival order and therefore unsorted
 //! L1  sorted runs, one for each batch collected from L0; runs overlap each other
-//! L2  the bottom run: sorted, and no two segments overlap
+//! L2  the bottom run, which a full job or a snapshot writes; other jobs treat it as one more run of L1
 //! L3  values of the history, kept apart so that their segments become empty when their bucket is dropped
 //! ```
 //!
@@ -14,41 +14,35 @@
 //! 1. `Empty`: segments without live bytes can be deleted without copying anything.
 //! 2. `SpaceBound`: close to the space amplification limit, run the job that frees the most per byte copied.
 //! 3. `L0Debt` and `Overlap`, starting with the one that is further over its limit. The first sorts the
-//!    oldest log segments that scans read into an L1 run. The second finds a key that too many scanned
-//!    segments cover, and merges them into L2.
+//!    oldest log segments into an L1 run. The second finds a key that too many segments cover, and merges
+//!    them. Both count only the segments that scans have read: see [`Limits::for_scans`].
 //! 4. `Garbage`: collect segments whose garbage exceeds the threshold. Log segments are collected in batches.
-//!    L1 and L2 segments are rewritten in their level or merged into L2, whichever frees more per byte
-//!    copied.
 //! 5. `SpaceBound` again, if the store [needs GC](Pressure::needs_gc) but is not yet close to its limit.
 //! 6. `SmallFiles`: merge tiny segments, so that the file count stays proportional to the data.
 //!
-//! If there is no such job, [`Background`] sorts a store that has outgrown its memory.
-//! A manual run tries [`plan_full`] first, which merges L0, L1 and L2 in one job.
+//! If there is no such job, the policy repeats step 3 with [`Limits::for_background`], which sorts a store
+//! that has outgrown its memory. A manual run tries [`plan_full`] first, which merges L0, L1 and L2 at once.
 //!
-//! Most limits are relative to the live bytes. With batches of a fixed size, each merge would rewrite more of
-//! the bottom run as the store grows, and write amplification would grow with it.
+//! Most limits are relative to the live bytes. With batches of a fixed size, a larger store would need more
+//! merges, and write amplification would grow with it.
 //!
-//! A job that merges L1 into L2 includes every L2 segment in the key range of its inputs, because its outputs
-//! could otherwise overlap a segment that stays. An ineligible L2 segment blocks only the jobs that need it.
-//! Beyond that, segments may be collected in any order, since the index alone decides which record is live.
+//! Segments may be collected in any order, since the index alone decides which record is live.
 
-mod background;
-mod candidates;
 mod debt;
 mod full_job;
+mod garbage;
 mod job;
 mod job_builder;
 mod levels;
 mod limits;
 mod pressure;
 mod segment_stat;
-mod small_files;
+mod sorting;
 #[cfg(test)]
 mod tests;
 
 use nezha_vlog::SegmentId;
 
-pub use background::Background;
 pub use debt::{Debt, debt};
 pub use full_job::plan_full;
 pub use job::{GcJob, GcReason};
@@ -56,20 +50,20 @@ pub use limits::Limits;
 pub use pressure::{Pressure, pressure};
 pub use segment_stat::{KeyRange, LEVEL_BOTTOM, LEVEL_HISTORY, LEVEL_LOG, LEVEL_RUNS, SegmentStat, Usage};
 
-pub(crate) use candidates::GARBAGE_PER_MILLE_MIN;
+pub(crate) use debt::needs_active_segment;
+pub(crate) use garbage::GARBAGE_PER_MILLE_MIN;
 pub(crate) use pressure::{START_SHARE, URGENT_SHARE};
 
-use candidates::Candidates;
+use garbage::Candidates;
 use levels::Levels;
 
 /// Chooses the next GC job, or returns `None` if no limit is exceeded or no eligible segment would help.
 ///
-/// `stats` must list each segment once, in any order. Run only one job at a time, because two jobs could
-/// write overlapping segments to L2.
+/// `stats` must list each segment once, in any order.
 ///
-/// All inputs of the job are eligible, and its outputs overlap no segment that stays in L2. It copies at most
-/// [`Limits::job_bytes_max`] and at most half the free space. A job with a single input may exceed both, so
-/// that GC always makes progress; the [reserve](crate::policy::Reserve) has space for its copy.
+/// All inputs of the job are eligible. It copies at most [`Limits::job_bytes_max`] and at most half the free
+/// space. A job with a single input may exceed both, so that GC always makes progress; the
+/// [reserve](crate::policy::Reserve) has space for its copy. A merge of two segments may take all free space.
 ///
 /// Panics if a sorted segment has no key range, an unsorted segment has one, or a level is above 3.
 pub fn plan(stats: &[SegmentStat], usage: Usage, limits: &Limits) -> Option<GcJob> {
@@ -77,39 +71,29 @@ pub fn plan(stats: &[SegmentStat], usage: Usage, limits: &Limits) -> Option<GcJo
         return Some(job);
     }
     let pressure = pressure(stats, usage, limits);
-    let levels = Levels::new(stats, limits);
+    let levels = Levels::new(stats);
     let debt = Debt::of(&levels, usage.live_bytes, limits);
-    let candidates = Candidates::new(&levels, &debt, &pressure, limits);
-    let space_bound = || {
-        let job = pressure.needs_gc().then(|| candidates.most_freed()).flatten();
-        job.map(|job| job.build(GcReason::SpaceBound, &levels, limits))
+    let candidates = Candidates::new(&levels, &pressure, limits);
+    let space_bound = |is_due: bool| {
+        let job = is_due.then(|| candidates.most_freed()).flatten()?;
+        Some((GcReason::SpaceBound, job))
     };
-    if pressure.is_urgent()
-        && let Some(job) = space_bound()
-    {
-        return Some(job);
-    }
-    let l0_debt = || {
-        let job = debt.exceeds_l0().then(|| candidates.l0_debt_batch()).flatten();
-        job.map(|job| job.build(GcReason::L0Debt, &levels, limits))
-    };
-    let overlap = || {
-        let job = candidates.overlap();
-        job.map(|job| job.build(GcReason::Overlap, &levels, limits))
-    };
-    let garbage = || {
-        let job = candidates.garbage();
-        job.map(|job| job.build(GcReason::Garbage, &levels, limits))
-    };
-    // Garbage is last, because merges free garbage too: a segment rewritten before a merge would be copied
-    // twice.
-    let order = if debt.overlap_per_mille() > debt.l0_per_mille() {
-        overlap().or_else(l0_debt)
-    } else {
-        l0_debt().or_else(overlap)
-    };
-    let small_files = || small_files::merge(&levels, &candidates, limits);
-    order.or_else(garbage).or_else(space_bound).or_else(small_files)
+    // Sorting precedes garbage, because it frees garbage too: a segment rewritten before a merge would be
+    // copied twice.
+    let (reason, job) = space_bound(pressure.is_urgent())
+        .or_else(|| sorting::next_job(&levels, &debt, &pressure, limits))
+        .or_else(|| Some((GcReason::Garbage, candidates.garbage()?)))
+        .or_else(|| space_bound(pressure.needs_gc()))
+        .or_else(|| Some((GcReason::SmallFiles, candidates.small_files()?)))?;
+    Some(job.build(reason, &levels))
+}
+
+/// Chooses the next job that sorts with [`Limits::for_background`]. It copies at most half of the free space.
+pub(crate) fn plan_background(stats: &[SegmentStat], usage: Usage, limits: &Limits) -> Option<GcJob> {
+    let levels = Levels::new(stats);
+    let debt = Debt::of(&levels, usage.live_bytes, limits);
+    let (_, job) = sorting::next_job(&levels, &debt, &pressure(stats, usage, limits), limits)?;
+    (job.copy_bytes <= limits.available_bytes / 2).then(|| job.build(GcReason::Background, &levels))
 }
 
 /// Returns a job with all eligible segments without live bytes.

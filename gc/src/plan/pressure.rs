@@ -35,6 +35,38 @@ impl Pressure {
         self.file_bytes.saturating_sub(self.base_bytes) as f64 / self.allowed_bytes() as f64
     }
 
+    /// Returns the file size at which GC gets priority over clients.
+    pub(super) fn urgent_bytes(&self) -> u64 {
+        self.base_bytes + (self.allowed_bytes() as f64 * URGENT_SHARE) as u64
+    }
+
+    /// Returns the space that a large job may take without giving GC priority. If clients start to overwrite
+    /// during the job, its outputs also fit next to the garbage that accumulates before GC speeds up.
+    pub(super) fn spare_bytes(&self) -> u64 {
+        let above_start = (self.allowed_bytes() as f64 * (1.0 - START_SHARE)) as u64;
+        self.urgent_bytes()
+            .saturating_sub(self.file_bytes)
+            .min(above_start)
+    }
+
+    /// Returns [`Limits::job_per_mille`] in bytes.
+    pub(super) fn usual_job_bytes(&self, limits: &Limits) -> u64 {
+        from_per_mille(self.limit_bytes - self.live_bytes, limits.job_per_mille.into())
+            .min(limits.job_bytes_max)
+    }
+
+    /// Returns the most that a job may copy, if it would like to copy `wanted_bytes`.
+    pub(super) fn copy_bytes_max(&self, wanted_bytes: u64, limits: &Limits) -> u64 {
+        let wanted_bytes = wanted_bytes.max(limits.segment_bytes.saturating_mul(4));
+        // A store above its limit still needs jobs of a useful size.
+        let headroom = self
+            .limit_bytes
+            .saturating_sub(self.file_bytes)
+            .max((self.limit_bytes - self.live_bytes) / 8);
+        // The other half of the free space is for the writes during the job.
+        wanted_bytes.min(headroom).min(limits.available_bytes / 2)
+    }
+
     /// Whether GC must start freeing space to stay within the limit.
     pub fn needs_gc(&self) -> bool {
         self.share() >= START_SHARE

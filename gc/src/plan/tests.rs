@@ -3,6 +3,7 @@
 
 mod background;
 mod contract;
+mod scans;
 mod scenarios;
 mod sim;
 mod space;
@@ -29,6 +30,7 @@ fn limits() -> Limits {
         space_amplification_max_per_mille: 2000,
         space_floor_bytes: 200 * SEGMENT,
         job_per_mille: 125,
+        sorts_in_large_jobs: false,
         job_bytes_max: 100 * SEGMENT,
         segment_bytes: SEGMENT,
         scanned_per_mille: 0,
@@ -105,8 +107,8 @@ fn planned(stats: &[SegmentStat], limits: &Limits) -> Option<GcJob> {
     job
 }
 
-/// Returns reason, output level, numbers of the inputs (negative for log segments) and split keys.
-fn summarize(job: Option<GcJob>) -> (GcReason, u8, Vec<i64>, Vec<String>) {
+/// Returns reason, numbers of the inputs (negative for log segments) and split keys.
+fn summarize(job: Option<GcJob>) -> (GcReason, Vec<i64>, Vec<String>) {
     let job = job.expect("there is something to do");
     let number = |id: &SegmentId| {
         if id.is_log() {
@@ -121,7 +123,6 @@ fn summarize(job: Option<GcJob>) -> (GcReason, u8, Vec<i64>, Vec<String>) {
         .map(|key| String::from_utf8(key.to_vec()).unwrap());
     (
         job.reason,
-        job.output_level,
         job.inputs.iter().map(number).collect(),
         split_keys.collect(),
     )
@@ -150,10 +151,7 @@ fn segments_without_live_bytes_are_deleted_first() {
         (job.copy_bytes, job.freed_bytes, job.input_bytes),
         (0, 2000, 2000)
     );
-    assert_eq!(
-        summarize(Some(job)),
-        (GcReason::Empty, LEVEL_RUNS, vec![-1, 4], vec![])
-    );
+    assert_eq!(summarize(Some(job)), (GcReason::Empty, vec![-1, 4], vec![]));
 }
 
 #[test]
@@ -187,7 +185,7 @@ fn the_oldest_log_segments_are_collected_until_half_the_debt_is_left() {
     stats.push(ineligible(log(6, 900)));
     assert_eq!(
         summarize(planned(&stats, &limits)),
-        (GcReason::L0Debt, LEVEL_RUNS, vec![-1, -2, -3], vec![])
+        (GcReason::L0Debt, vec![-1, -2, -3], vec![])
     );
     // Ineligible segments are no debt. Otherwise each new segment would be collected alone.
     stats[0] = ineligible(stats[0].clone());
@@ -195,7 +193,7 @@ fn the_oldest_log_segments_are_collected_until_half_the_debt_is_left() {
     stats.push(log(7, 900));
     assert_eq!(
         summarize(planned(&stats, &limits)),
-        (GcReason::L0Debt, LEVEL_RUNS, vec![-2, -3, -4], vec![])
+        (GcReason::L0Debt, vec![-2, -3, -4], vec![])
     );
     let debt = debt(&stats, usage(&stats), &limits);
     assert_eq!((debt.l0_bytes, debt.l0_bytes_max), (5 * SEGMENT, 4 * SEGMENT));
@@ -220,7 +218,7 @@ fn log_segments_with_long_records_stay_unsorted() {
     stats[2].mean_record_bytes = 99;
     assert_eq!(
         summarize(planned(&stats, &limits)),
-        (GcReason::L0Debt, LEVEL_RUNS, vec![-2, -3], vec![])
+        (GcReason::L0Debt, vec![-2, -3], vec![])
     );
     // Regression: with many long records, the limit for short ones was never exceeded.
     stats.extend((5..=20).map(|number| SegmentStat {
@@ -245,36 +243,14 @@ fn only_scanned_log_segments_are_sorted() {
     let mut stats = [log(1, 900), log(2, 900), log(3, 900)];
     stats[0].scanned_bytes = 449;
     assert_eq!(planned(&stats, &limits), None);
-    assert_eq!(summarize(planned(&stats, &limits.manual())).2, [-1, -2, -3]);
+    assert_eq!(summarize(planned(&stats, &limits.manual())).1, [-1, -2, -3]);
     stats[1].scanned_bytes = 450;
-    assert_eq!(summarize(planned(&stats, &limits)).2, [-2]);
+    assert_eq!(summarize(planned(&stats, &limits)).1, [-2]);
     assert_eq!(debt(&stats, usage(&stats), &limits).l0_bytes, SEGMENT);
 }
 
 #[test]
-fn runs_are_split_between_segments_of_l2() {
-    let mut stats: Vec<SegmentStat> = vec![
-        bottom(1, "b", "c"),
-        bottom(2, "d", "e"),
-        bottom(3, "f", "g"),
-        bottom(4, "h", "i"),
-    ];
-    stats.extend((1..=4).map(|number| log(number, 900)));
-    let limits = Limits {
-        l0_debt_bytes_min: 0,
-        job_bytes_max: 4 * SEGMENT,
-        ..limits()
-    };
-    // Each part overlaps half of a job, which is two segments of L2.
-    let split_keys = vec!["f".into()];
-    assert_eq!(
-        summarize(planned(&stats, &limits)),
-        (GcReason::L0Debt, LEVEL_RUNS, vec![-1, -2, -3, -4], split_keys)
-    );
-}
-
-#[test]
-fn garbage_in_l2_is_rewritten_around_ineligible_segments() {
+fn the_outputs_of_a_rewrite_span_no_segment_that_stays() {
     let garbage = |number, first, last| sorted(LEVEL_BOTTOM, number, (first, last), 200);
     let stats = [
         garbage(1, "a", "b"),
@@ -282,35 +258,20 @@ fn garbage_in_l2_is_rewritten_around_ineligible_segments() {
         ineligible(garbage(3, "e", "f")),
         bottom(4, "g", "h"),
         garbage(5, "i", "j"),
-        // Little garbage, but small: merged with its neighbour. Otherwise small files would remain forever.
-        SegmentStat {
-            bytes: 100,
-            live_bytes: 100,
-            ..bottom(6, "k", "l")
-        },
     ];
     let limits = Limits {
         garbage_per_mille: 700,
         ..limits()
     };
     let job = planned(&stats, &limits).unwrap();
-    assert_eq!((job.copy_bytes, job.freed_bytes), (700, 2400));
+    assert_eq!((job.copy_bytes, job.freed_bytes), (600, 2400));
     assert_eq!(
         job.key_ranges,
-        Some(
-            [("a", "b"), ("c", "d"), ("i", "j"), ("k", "l")]
-                .map(range)
-                .to_vec()
-        )
+        Some([("a", "b"), ("c", "d"), ("i", "j")].map(range).to_vec())
     );
     assert_eq!(
         summarize(Some(job)),
-        (
-            GcReason::Garbage,
-            LEVEL_BOTTOM,
-            vec![1, 2, 5, 6],
-            vec!["i".into()]
-        )
+        (GcReason::Garbage, vec![1, 2, 5], vec!["i".into()])
     );
     // It would free too little.
     let limits = Limits {
@@ -330,107 +291,41 @@ fn header_block_index_and_trailer_are_not_garbage() {
 }
 
 #[test]
-fn overlapping_runs_are_merged_with_all_of_l2_that_they_overlap() {
-    let stats = [
-        run(1, "d", "k"),
-        run(2, "f", "m"),
-        bottom(3, "a", "c"),
-        bottom(4, "e", "g"),
-        bottom(5, "h", "l"),
-        bottom(6, "n", "z"),
+fn a_merge_continues_with_overlapping_neighbours() {
+    // The segments of L2 overlap each other, as after an interrupted full job.
+    let mut stats = [
+        bottom(1, "a", "b"),
+        bottom(2, "c", "f"),
+        bottom(3, "d", "h"),
+        run(4, "g", "m"),
+        bottom(5, "n", "z"),
     ];
     let limits = Limits {
-        overlap_max: 2,
+        overlap_max: 1,
         ..limits()
     };
     let job = planned(&stats, &limits).unwrap();
-    assert_eq!(job.key_ranges, Some(vec![range(("d", "m"))]));
-    assert_eq!(
-        summarize(Some(job)),
-        (GcReason::Overlap, LEVEL_BOTTOM, vec![1, 2, 4, 5], vec![])
-    );
-    assert_eq!(debt(&stats, usage(&stats), &limits).overlap, 3);
+    assert_eq!(job.key_ranges, Some(vec![range(("c", "m"))]));
+    assert_eq!(summarize(Some(job)), (GcReason::Overlap, vec![2, 3, 4], vec![]));
+    assert_eq!(debt(&stats, usage(&stats), &limits).overlap, 2);
+    stats[1].eligible = false;
+    assert_eq!(summarize(planned(&stats, &limits)).1, [3, 4]);
 }
 
 #[test]
-fn an_ineligible_segment_of_l2_blocks_only_the_jobs_that_need_it() {
+fn small_runs_are_merged_without_the_large_one_below_them() {
     let limits = Limits {
-        overlap_max: 1,
+        overlap_max: 3,
         ..limits()
     };
-    let mut stats = vec![
-        run(1, "a", "c"),
-        run(2, "b", "d"),
-        run(3, "p", "r"),
-        ineligible(bottom(4, "a", "d")),
-        bottom(5, "p", "s"),
-    ];
-    assert_eq!(
-        summarize(planned(&stats, &limits)),
-        (GcReason::Overlap, LEVEL_BOTTOM, vec![3, 5], vec![])
-    );
-    // Where it blocks a job, the runs are merged within L1.
-    stats.truncate(4);
-    assert_eq!(
-        summarize(planned(&stats, &limits)),
-        (GcReason::Overlap, LEVEL_RUNS, vec![1, 2], vec![])
-    );
-    stats.remove(1);
-    assert_eq!(planned(&stats, &limits), None);
-}
-
-#[test]
-fn a_wide_segment_is_split_before_it_is_merged() {
-    let limits = Limits {
-        overlap_max: 1,
-        job_bytes_max: 4 * SEGMENT,
-        ..limits()
-    };
-    let keys = [("a", "b"), ("c", "d"), ("e", "f"), ("g", "h"), ("i", "j")];
-    let mut stats = vec![run(9, "a", "j")];
+    let mut stats = vec![run(1, "a", "z"), run(2, "a", "z"), run(3, "a", "z")];
+    let keys = [("b", "c"), ("d", "e"), ("f", "g")];
     stats.extend(
-        (1..)
+        (4..)
             .zip(keys)
-            .map(|(number, (first, last))| bottom(number, first, last)),
+            .map(|(number, (first, last))| run(number, first, last)),
     );
-    let job = summarize(planned(&stats, &limits));
-    assert_eq!(job, (GcReason::Overlap, LEVEL_RUNS, vec![9], vec!["e".into()]));
-}
-
-/// Regression: the planner chose the first key of the segment itself, again and again.
-#[test]
-fn a_wide_segment_that_starts_between_two_of_l2_is_split_inside() {
-    let limits = Limits {
-        overlap_max: 1,
-        job_bytes_max: 4 * SEGMENT,
-        ..limits()
-    };
-    let keys = [("a", "b"), ("d", "e"), ("f", "g"), ("h", "i"), ("j", "k")];
-    let mut stats = vec![run(9, "c", "k")];
-    stats.extend(
-        (1..)
-            .zip(keys)
-            .map(|(number, keys)| sorted(LEVEL_BOTTOM, number, keys, 1000)),
-    );
-    let job = summarize(planned(&stats, &limits));
-    assert_eq!(job, (GcReason::Overlap, LEVEL_RUNS, vec![9], vec!["h".into()]));
-}
-
-#[test]
-fn segments_of_l2_that_a_crash_left_overlapping_are_merged() {
-    let stats = [
-        bottom(1, "a", "m"),
-        bottom(2, "a", "f"),
-        bottom(3, "g", "m"),
-        bottom(4, "n", "z"),
-    ];
-    assert_eq!(
-        summarize(planned(&stats, &limits())),
-        (GcReason::Overlap, LEVEL_BOTTOM, vec![1, 2, 3], vec![])
-    );
-    let mut stats = stats.to_vec();
-    stats[2].eligible = false;
-    assert_eq!(planned(&stats, &limits()), None);
+    assert_eq!(summarize(planned(&stats, &limits)).1, [1, 2, 3]);
 }
 
 #[test]
@@ -453,18 +348,12 @@ fn near_the_space_limit_the_job_that_frees_most_is_chosen() {
     };
     let job = plan(&stats, now, &limits).unwrap();
     check_job(&job, &stats, now, &limits);
-    assert_eq!(
-        summarize(Some(job)),
-        (GcReason::SpaceBound, LEVEL_RUNS, vec![6], vec![])
-    );
+    assert_eq!(summarize(Some(job)), (GcReason::SpaceBound, vec![6], vec![]));
     stats[5].eligible = false;
     // The next one has more than half of the average garbage. The others have less, so rewriting them would
     // not help.
     let job = plan(&stats, now, &limits).unwrap();
-    assert_eq!(
-        summarize(Some(job)),
-        (GcReason::SpaceBound, LEVEL_RUNS, vec![-1], vec![])
-    );
+    assert_eq!(summarize(Some(job)), (GcReason::SpaceBound, vec![-1], vec![]));
     let rest = &stats[2..];
     assert_eq!(plan(rest, now, &limits), None);
 }
@@ -483,7 +372,7 @@ fn a_value_segment_without_keys_panics() {
 
 /// Regression: each job over dead log segments with a few ascending keys left a tiny file for ever.
 #[test]
-fn many_small_files_are_merged_within_their_level() {
+fn many_small_neighbours_are_merged() {
     let small = |level, number: u64| {
         let key = Bytes::from(format!("k{number:02}"));
         SegmentStat {
@@ -499,11 +388,11 @@ fn many_small_files_are_merged_within_their_level() {
         let mut stats = Vec::from_iter((1..=15).map(|number| small(level, number)));
         assert_eq!(planned(&stats, &limits()), None);
         stats.push(small(level, 16));
-        let merge = (GcReason::SmallFiles, level, Vec::from_iter(1..=16), vec![]);
+        let merge = (GcReason::SmallFiles, Vec::from_iter(1..=16), vec![]);
         assert_eq!(summarize(planned(&stats, &limits())), merge);
 
-        // In L2, the output would overlap the large segment.
+        // The output would overlap the large segment.
         stats.push(bottom(17, "k08a", "k08z"));
-        assert_eq!(planned(&stats, &limits()).is_some(), level == LEVEL_RUNS);
+        assert_eq!(planned(&stats, &limits()), None);
     }
 }

@@ -1,4 +1,4 @@
-//! Decides when [`Background`] jobs may use the disk, so that sorting does not slow down clients.
+//! Decides when background jobs may use the disk, so that sorting does not slow down clients.
 //!
 //! A limit in bytes per second would suit only one kind of machine, so the policy estimates the client *load*
 //! relative to this one. The load is the sum of two terms:
@@ -18,7 +18,7 @@ use super::jobs::Jobs;
 use super::measure::Measurements;
 use super::pins::long_readers;
 use super::state::{Settings, State};
-use crate::plan::{Background, GcJob, GcReason, Pressure};
+use crate::plan::{GcJob, GcReason, Pressure, plan_background};
 
 /// Writes count as heavy when they exceed this share of the sort rate.
 const HEAVY_SHARE: f64 = 0.125;
@@ -81,7 +81,6 @@ pub(super) fn decide(
         return sorting;
     }
     let is_idle = measured.is_idle;
-    let limits = &measured.limits;
     // `None` if the sort rate is unknown.
     let write_load = if is_idle {
         Some(0.0)
@@ -97,12 +96,12 @@ pub(super) fn decide(
     } else if (is_idle || wants_job)
         && write_load.is_none_or(|load| load <= 1.0)
         && long_readers(state).next().is_none()
-        && let Some(background) = Background::new(&state.segments, state.usage, limits, settings.memory_bytes)
+        && let Some(limits) = measured.limits.for_background(state.usage, settings.memory_bytes)
     {
-        let sealed_bytes = state.segments.iter().map(|stat| stat.live_bytes).sum();
-        let active_bytes = state.usage.live_bytes.saturating_sub(sealed_bytes);
-        sorting.seals_log = is_idle && background.needs_active_segment(active_bytes, state.usage);
-        sorting.job = wants_job.then(|| background.plan(pressure)).flatten();
+        sorting.seals_log = is_idle && state.must_sort_active(&limits);
+        sorting.job = wants_job
+            .then(|| plan_background(&state.segments, state.usage, &limits))
+            .flatten();
     }
     sorting
 }

@@ -9,9 +9,7 @@ use nezha_vlog::SegmentId;
 use super::measure::Measurements;
 use super::readers::Readers;
 use super::state::{Settings, State};
-use crate::plan::{
-    GcJob, GcReason, LEVEL_BOTTOM, Limits, Pressure, SegmentStat, plan, plan_empty, plan_full,
-};
+use crate::plan::{GcJob, GcReason, LEVEL_BOTTOM, Pressure, SegmentStat, plan, plan_empty, plan_full};
 
 /// Sealing the active log segment early is only worthwhile if it holds at least this much garbage, in bytes.
 pub const SEALED_GARBAGE_MIN: u64 = 256 << 10;
@@ -57,7 +55,7 @@ impl ManualRun {
         self.segments.contains(id) || self.outputs.contains(id)
     }
 
-    /// Returns the segments as the planner sees them for this run. Merges need all of L2.
+    /// Returns the segments as the planner sees them for this run. The full job needs all of L2.
     fn select(&self, stats: &[SegmentStat]) -> Vec<SegmentStat> {
         let is_selected = |stat: &&SegmentStat| self.covers(&stat.id) || stat.level == LEVEL_BOTTOM;
         let mut selected = Vec::from_iter(stats.iter().filter(is_selected).cloned());
@@ -77,7 +75,7 @@ pub(super) struct Jobs {
     /// No job may copy values until the previous job's inputs are deleted.
     pub(super) is_postponed: bool,
     pub(super) stops_running: bool,
-    /// The active log segment must be sealed, so that a job can free its garbage.
+    /// The active log segment must be sealed, so that a job can free its garbage or sort it for scans.
     pub(super) seals_log: bool,
     /// The store needs GC, but the planner has found no job.
     pub(super) lacks_needed_job: bool,
@@ -108,7 +106,7 @@ pub(super) fn decide(
 ) -> Jobs {
     // When the disk is low, a job takes its space from the reserve. The previous job must have returned it.
     let is_postponed = measured.limits.available_bytes == 0 && state.obsolete_bytes > 0;
-    let NextJob { job, missing_bytes } = next(settings, state, &measured.limits, readers.blocks_gc);
+    let NextJob { job, missing_bytes } = next(settings, state, measured, readers.blocks_gc);
     let job = job.filter(|job| !is_postponed || job.copy_bytes == 0);
 
     if state.worker.wants_automatic_job() {
@@ -125,7 +123,8 @@ pub(super) fn decide(
         next: job,
         is_postponed,
         stops_running: must_stop_running_job(state, measured),
-        seals_log: state.allows_automatic_gc(settings) && needs_active_garbage(state, pressure),
+        seals_log: state.allows_automatic_gc(settings)
+            && (needs_active_garbage(state, pressure) || scans_need_active_segment(state, measured)),
         lacks_needed_job: last_search.lacks_needed_job,
         is_gc_exhausted: state.lacks_snapshot_space() && !can_free_more(settings, state, last_search),
     }
@@ -143,11 +142,16 @@ fn must_stop_running_job(state: &State, measured: &Measurements) -> bool {
 
 /// Whether an incoming snapshot or the space limit needs the garbage in the active log segment.
 fn needs_active_garbage(state: &State, pressure: &Pressure) -> bool {
-    let garbage_bytes = state.active_garbage_bytes;
+    let garbage_bytes = state.active_garbage_bytes();
     if garbage_bytes < SEALED_GARBAGE_MIN {
         return false;
     }
     state.lacks_snapshot_space() || (pressure.needs_gc() && garbage_bytes >= pressure.allowed_bytes() / 2)
+}
+
+/// Whether scans need the active log segment sorted, and the disk has space for that.
+fn scans_need_active_segment(state: &State, measured: &Measurements) -> bool {
+    !measured.is_disk_filling() && state.must_sort_active(&measured.limits_for_scans)
 }
 
 /// Whether an incoming snapshot can expect more space from GC.
@@ -166,8 +170,8 @@ struct NextJob {
 ///
 /// The default reserve holds every single segment, so the first choice fits unless another program has taken
 /// the space, or the segments were written for a larger disk.
-fn next(settings: &Settings, state: &State, limits: &Limits, waits_for_reader: bool) -> NextJob {
-    let choose = |stats: &[SegmentStat]| choose(settings, state, stats, limits, waits_for_reader);
+fn next(settings: &Settings, state: &State, measured: &Measurements, waits_for_reader: bool) -> NextJob {
+    let choose = |stats: &[SegmentStat]| choose(settings, state, stats, measured, waits_for_reader);
     let disk = &state.disk;
     let space_bytes = disk.free_bytes.saturating_sub(disk.job_floor_bytes);
     let best = choose(&state.segments);
@@ -193,18 +197,19 @@ fn choose(
     settings: &Settings,
     state: &State,
     stats: &[SegmentStat],
-    limits: &Limits,
+    measured: &Measurements,
     waits_for_reader: bool,
 ) -> Option<GcJob> {
     let request = state.worker.request.as_ref()?;
     let usage = state.usage;
+    let limits = &measured.limits;
     let is_disk_short = limits.available_bytes == 0;
     match request {
         JobRequest::Automatic if !state.allows_automatic_gc(settings) => None,
         JobRequest::Automatic if waits_for_reader => plan_empty(stats),
         JobRequest::Automatic if state.lacks_snapshot_space() => plan(stats, usage, &limits.garbage_only()),
         JobRequest::Automatic if is_disk_short => plan(stats, usage, &limits.without_sorting()),
-        JobRequest::Automatic => plan(stats, usage, limits),
+        JobRequest::Automatic => plan(stats, usage, &measured.limits_for_scans),
         JobRequest::ManualRun(run) if is_disk_short => {
             plan(&run.select(stats), usage, &limits.garbage_only())
         }

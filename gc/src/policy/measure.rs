@@ -1,5 +1,6 @@
 //! Turns a member's counters into the rates and limits that the later phases work with.
 
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use super::state::{JobReport, Settings, State};
@@ -10,6 +11,9 @@ use crate::plan::{GcReason, Limits};
 const LEAD_TIME: Duration = Duration::from_secs(10);
 /// The write rate is averaged over this period. If it passes without a write, GC runs without pauses.
 const WRITE_PERIOD: Duration = Duration::from_secs(1);
+/// Sorting for scans follows the mean write rate over this period, so that it does not finish in every short
+/// pause of a writer.
+const MEAN_WRITE_PERIOD: Duration = Duration::from_secs(30);
 /// In the moving average of the GC rate, each job weighs this much relative to its successor.
 const JOB_DECAY: f64 = 0.8;
 
@@ -17,6 +21,8 @@ const JOB_DECAY: f64 = 0.8;
 pub(super) struct Measurements {
     /// The planner's limits, adjusted to the disk and the history.
     pub(super) limits: Limits,
+    /// The same for automatic jobs, which sort what scans have read.
+    pub(super) limits_for_scans: Limits,
     /// Recent write rate, in bytes per second.
     pub(super) write_rate: f64,
     /// Clients have stopped writing.
@@ -47,10 +53,17 @@ pub(super) fn measure(settings: &Settings, state: &State, rates: &mut Rates) -> 
         segment_bytes: settings.limits.segment_bytes.min(state.disk.value_segment_bytes),
         ..settings.limits.clone()
     };
+    let is_idle = rates.is_idle(state.now);
+    let mut limits_for_scans = limits.for_scans(state.usage, rates.mean_write_rate());
+    limits_for_scans.sorts_in_large_jobs |= is_idle;
+    // Such a job keeps its disk space until it finishes, however much clients start to write meanwhile.
+    let large_job_bytes = limits.job_bytes_max.min(state.usage.live_bytes / 2);
+    limits_for_scans.sorts_in_large_jobs &= large_job_bytes <= limits.available_bytes / 8;
     Measurements {
         limits,
+        limits_for_scans,
         write_rate: rates.write_rate(),
-        is_idle: rates.is_idle(state.now),
+        is_idle,
         gc_rate: rates.gc_rate(state.worker.running),
         garbage_change,
     }
@@ -81,6 +94,8 @@ pub(super) struct Rates {
     previous: Option<Sample>,
     written_at: Option<Instant>,
     write_rate: f64,
+    /// The time and size of the writes within [`MEAN_WRITE_PERIOD`], oldest first.
+    recent_writes: VecDeque<(Instant, u64)>,
     /// Weighted sums over the recent jobs that were chosen for their garbage.
     freed_bytes: f64,
     busy_seconds: f64,
@@ -110,7 +125,10 @@ impl Rates {
         let written = now.written_bytes - before.written_bytes;
         if written > 0 {
             self.written_at = Some(now.at);
+            self.recent_writes.push_back((now.at, written));
         }
+        self.recent_writes
+            .retain(|(at, _)| now.at - *at < MEAN_WRITE_PERIOD);
         let period = WRITE_PERIOD.as_secs_f64();
         let elapsed = (now.at - before.at).as_secs_f64();
         self.write_rate = (self.write_rate * period + written as f64) / (period + elapsed);
@@ -126,6 +144,12 @@ impl Rates {
     /// Returns the rate of writes, in bytes per second.
     pub(super) fn write_rate(&self) -> f64 {
         self.write_rate
+    }
+
+    /// Returns the rate of writes over [`MEAN_WRITE_PERIOD`], in bytes per second.
+    pub(super) fn mean_write_rate(&self) -> u64 {
+        let written: u64 = self.recent_writes.iter().map(|(_, bytes)| bytes).sum();
+        written / MEAN_WRITE_PERIOD.as_secs()
     }
 
     /// Whether clients have stopped writing.

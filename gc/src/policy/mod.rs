@@ -124,6 +124,11 @@ impl Decisions {
         self.carried.last_search.missing_bytes
     }
 
+    /// Returns the write rate for [`Limits::for_scans`](crate::plan::Limits::for_scans), in bytes per second.
+    pub fn mean_write_rate(&self) -> u64 {
+        self.carried.rates.mean_write_rate()
+    }
+
     /// Returns the recent rate of writes, in bytes per second.
     pub fn write_rate(&self) -> u64 {
         self.carried.rates.write_rate() as u64

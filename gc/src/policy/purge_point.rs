@@ -121,7 +121,7 @@ pub(super) fn decide(
         garbage = Garbage::of(state, &point);
     }
 
-    let all_garbage = garbage.eligible + garbage.in_log + state.obsolete_bytes + state.active_garbage_bytes;
+    let all_garbage = garbage.eligible + garbage.in_log + state.obsolete_bytes + state.active_garbage_bytes();
     Purge {
         point,
         eligible_bytes: garbage.eligible,

@@ -6,7 +6,7 @@ use nezha_vlog::SegmentId;
 
 use super::history::HistoryLimit;
 use super::jobs::JobRequest;
-use crate::plan::{GcReason, Limits, SegmentStat, Usage};
+use crate::plan::{GcReason, Limits, SegmentStat, Usage, needs_active_segment};
 
 /// The member's options that affect disk space.
 #[derive(Debug, Clone, Default)]
@@ -33,8 +33,8 @@ pub struct State {
     pub segments: Vec<SegmentStat>,
     /// Size of the store.
     pub usage: Usage,
-    /// Garbage in the active log segment, which no job can collect.
-    pub active_garbage_bytes: u64,
+    /// The active log segment, which no job can collect until it is sealed.
+    pub active: Option<SegmentStat>,
     /// Size of the segments that GC or a snapshot has replaced, but that are still pinned.
     pub obsolete_bytes: u64,
     /// Estimated size of the old index entries and table files that open readers keep.
@@ -65,6 +65,16 @@ impl State {
     /// Whether GC may start jobs on its own: it is automatic, and no operator has paused it.
     pub(super) fn allows_automatic_gc(&self, settings: &Settings) -> bool {
         settings.is_automatic && !self.worker.is_paused
+    }
+
+    pub(super) fn active_garbage_bytes(&self) -> u64 {
+        self.active.as_ref().map_or(0, SegmentStat::garbage_bytes)
+    }
+
+    /// Whether the active log segment must be sealed, so that a job can sort it within `limits`.
+    pub(super) fn must_sort_active(&self, limits: &Limits) -> bool {
+        let needs = |active| needs_active_segment(active, &self.segments, self.usage, limits);
+        self.active.as_ref().is_some_and(needs)
     }
 
     /// Whether an incoming snapshot does not fit next to the store.

@@ -12,9 +12,9 @@ const MIB: u64 = 1 << 20;
 /// Size of a large disk in MiB.
 const LARGE: u64 = 1 << 20;
 
-/// Returns a member with ten log segments of 10 MiB that are half garbage. Each has one entry.
-fn member(available_mib: u64) -> State {
-    let segment = |number| SegmentStat {
+/// Returns a log segment of 10 MiB that is half garbage.
+fn segment(number: u64) -> SegmentStat {
+    SegmentStat {
         id: SegmentId::new(number),
         level: LEVEL_LOG,
         bytes: 10 * MIB,
@@ -25,7 +25,11 @@ fn member(available_mib: u64) -> State {
         scanned_bytes: 0,
         keys: None,
         eligible: true,
-    };
+    }
+}
+
+/// Returns a member with ten log segments of 10 MiB that are half garbage. Each has one entry.
+fn member(available_mib: u64) -> State {
     State {
         now: Instant::now(),
         segments: (1..=10).map(segment).collect(),
@@ -34,7 +38,7 @@ fn member(available_mib: u64) -> State {
             live_bytes: 50 * MIB,
         },
         obsolete_bytes: 0,
-        active_garbage_bytes: 0,
+        active: None,
         data_bytes: 0,
         written_bytes: 0,
         pinned_index_bytes: 0,
@@ -101,7 +105,10 @@ fn outgrown() -> (Settings, State) {
 fn only_short_values_beyond_the_memory_are_sorted_in_the_background() {
     let sorts = |change: fn(&mut Settings, &mut State)| {
         let (mut settings, mut state) = outgrown();
-        // These bytes are in the active log segment.
+        state.active = Some(SegmentStat {
+            live_bytes: 2 * MIB,
+            ..segment(11)
+        });
         state.usage.live_bytes += 2 * MIB;
         change(&mut settings, &mut state);
         let decisions = decide(&settings, state, &Decisions::default());
@@ -115,7 +122,7 @@ fn only_short_values_beyond_the_memory_are_sorted_in_the_background() {
     assert!(!sorts(|_, state| state.worker.has_waiting_work = true));
     assert!(!sorts(|_, state| state.needs_snapshot = true));
     assert!(!sorts(|_, state| {
-        for stat in &mut state.segments {
+        for stat in state.segments.iter_mut().chain(&mut state.active) {
             stat.mean_record_bytes = 16 << 10;
         }
     }));
@@ -353,11 +360,37 @@ fn no_reader_ends_for_a_gc_that_does_not_run() {
 }
 
 #[test]
+fn the_active_segment_is_sealed_for_scans_only_if_they_read_it_and_it_can_be_sorted() {
+    let seals = |sealed_scanned, active_scanned, is_pinned: bool| {
+        let mut settings = settings();
+        settings.limits.l0_debt_bytes_min = MIB;
+        settings.limits.scanned_per_mille = 500;
+        let mut state = member(LARGE);
+        state
+            .segments
+            .iter_mut()
+            .for_each(|stat| stat.scanned_bytes = sealed_scanned);
+        state.segments[9].eligible = !is_pinned;
+        state.active = Some(SegmentStat {
+            scanned_bytes: active_scanned,
+            ..segment(11)
+        });
+        decide(&settings, state, &Decisions::default()).seals_log
+    };
+    assert!(seals(0, 5 * MIB, false));
+    assert!(!seals(5 * MIB, 0, false));
+    assert!(!seals(0, 5 * MIB, true));
+}
+
+#[test]
 fn only_a_small_disk_seals_the_active_segment() {
     for (available_mib, seals_log) in [(LARGE, false), (10, true)] {
         let mut state = member(available_mib);
         state.segments.clear();
-        state.active_garbage_bytes = 50 * MIB;
+        state.active = Some(SegmentStat {
+            bytes: 55 * MIB,
+            ..segment(11)
+        });
         let [decisions] = decide_at(&state, [0]);
         assert_eq!(decisions.seals_log, seals_log);
     }

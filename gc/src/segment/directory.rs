@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nezha_vlog::fs::{FileCache, Fs, create_dir_durable};
-use nezha_vlog::{SegmentBytes, SegmentId, ValueRef};
+use nezha_vlog::{SegmentBytes, SegmentId, StoredValue, ValueRef};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::error::Error;
@@ -143,16 +143,21 @@ impl ValueSegments {
 
     /// Reads the value at `at`, and verifies that it is the value of `key` with `log_index`.
     ///
-    /// Returns exactly `at.value_len` bytes.
-    /// Errors: `Corruption` if the checksum, the key or the log index differs; `NoSuchSegment`; `Io`.
+    /// Errors: `Corruption` if the checksum, a length, the key or the log index differs; `NoSuchSegment`;
+    /// `Io`.
     /// Blocking: one positioned read.
-    pub fn read_value(&self, at: ValueRef, key: &[u8], log_index: u64) -> Result<Bytes, Error> {
+    pub fn read_value(&self, at: ValueRef, key: &[u8], log_index: u64) -> Result<StoredValue, Error> {
         self.segment_of(at)?.read_value(at, key, log_index)
     }
 
     /// Like `read_value`, but never blocks: returns `None` if it would have to open the file or wait for the
     /// disk.
-    pub fn try_read_value(&self, at: ValueRef, key: &[u8], log_index: u64) -> Result<Option<Bytes>, Error> {
+    pub fn try_read_value(
+        &self,
+        at: ValueRef,
+        key: &[u8],
+        log_index: u64,
+    ) -> Result<Option<StoredValue>, Error> {
         self.segment_of(at)?.try_read_value(at, key, log_index)
     }
 

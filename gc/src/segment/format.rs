@@ -143,12 +143,12 @@ pub fn decode_header(bytes: &[u8; HEADER_BYTES]) -> Result<Header, HeaderError> 
 
 /// Returns the length of a value record from its header; `None` if `bytes` is shorter than a header.
 ///
-/// The header has the key length at offset 16 and the value length at offset 20 (nezha_vlog::format).
+/// The header has the key length at offset 16 and the stored length at offset 20 (nezha_vlog::format).
 pub(crate) fn record_len_at(bytes: &[u8]) -> Option<u64> {
     let mut lengths = bytes.get(16..24)?;
     let key_len = lengths.get_u32_le();
-    let value_len = lengths.get_u32_le();
-    Some(nezha_vlog::record_len(key_len as usize, value_len as usize))
+    let stored_len = lengths.get_u32_le();
+    Some(nezha_vlog::record_len(key_len as usize, stored_len as usize))
 }
 
 /// The trailer of a value segment.

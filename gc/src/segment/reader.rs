@@ -7,8 +7,8 @@ use bytes::{Bytes, BytesMut};
 use nezha_vlog::format::RECORD_HEADER_LEN;
 use nezha_vlog::fs::{CachedFile, File, FileCache, Fs};
 use nezha_vlog::{
-    DecodeError, Record, SegmentBytes, SegmentId, SegmentRecord, ValueRef, decode_record, record_len,
-    verify_record,
+    DecodeError, Record, SegmentBytes, SegmentId, SegmentRecord, StoredValue, ValueRef, decode_record,
+    record_len, verify_record,
 };
 
 use super::error::Error;
@@ -212,9 +212,9 @@ impl ValueSegment {
     }
 
     /// Reads the value at `at`; see [`crate::ValueSegments::read_value`].
-    pub(crate) fn read_value(&self, at: ValueRef, key: &[u8], log_index: u64) -> Result<Bytes, Error> {
+    pub(crate) fn read_value(&self, at: ValueRef, key: &[u8], log_index: u64) -> Result<StoredValue, Error> {
         let len = self.record_len(at, key)?;
-        self.verified_value(self.read(at.offset, len)?, at, key, log_index)
+        self.verified_value(&self.read(at.offset, len)?, at, key, log_index)
     }
 
     /// Reads a value from memory; see [`crate::ValueSegments::try_read_value`].
@@ -223,7 +223,7 @@ impl ValueSegment {
         at: ValueRef,
         key: &[u8],
         log_index: u64,
-    ) -> Result<Option<Bytes>, Error> {
+    ) -> Result<Option<StoredValue>, Error> {
         let Some(file) = self.file.get() else {
             return Ok(None);
         };
@@ -235,12 +235,12 @@ impl ValueSegment {
         if read != Some(bytes.len()) {
             return Ok(None);
         }
-        self.verified_value(bytes.freeze(), at, key, log_index).map(Some)
+        self.verified_value(&bytes.freeze(), at, key, log_index).map(Some)
     }
 
     /// Length of the record at `at`. Errors: `Corruption` if it does not lie within the records.
     fn record_len(&self, at: ValueRef, key: &[u8]) -> Result<u64, Error> {
-        let len = record_len(key.len(), at.value_len as usize);
+        let len = record_len(key.len(), at.stored_len as usize);
         let end = at.offset.saturating_add(len);
         if at.offset < HEADER_BYTES as u64 || end > self.trailer.block_index_offset {
             return Err(self.corruption(
@@ -257,18 +257,28 @@ impl ValueSegment {
     /// Reads the whole record at `at`; see [`crate::ValueSegments::read_record`].
     pub(crate) fn read_record(&self, at: ValueRef, key: &[u8], log_index: u64) -> Result<Bytes, Error> {
         let bytes = self.read(at.offset, self.record_len(at, key)?)?;
-        self.verified_value(bytes.clone(), at, key, log_index)?;
+        self.verified_value(&bytes, at, key, log_index)?;
         Ok(bytes)
     }
 
-    fn verified_value(&self, bytes: Bytes, at: ValueRef, key: &[u8], log_index: u64) -> Result<Bytes, Error> {
-        verify_record(&bytes, key, log_index).map_err(Error::corruption(&self.path, at.offset))?;
-        Ok(bytes.slice(bytes.len() - at.value_len as usize..))
+    fn verified_value(
+        &self,
+        bytes: &Bytes,
+        at: ValueRef,
+        key: &[u8],
+        log_index: u64,
+    ) -> Result<StoredValue, Error> {
+        verify_record(bytes, at, key, log_index).map_err(Error::corruption(&self.path, at.offset))
     }
 
     /// Returns the open file for reading many records.
     pub(crate) fn bytes(&self) -> Result<SegmentBytes, Error> {
         self.file().map(SegmentBytes::new)
+    }
+
+    /// Like `bytes`, but never blocks: `None` if the file is not open.
+    pub fn try_bytes(&self) -> Option<SegmentBytes> {
+        self.file.get().map(SegmentBytes::new)
     }
 
     /// Iterates over the records in file order.
@@ -281,7 +291,7 @@ impl ValueSegment {
             Ok(SegmentRecord {
                 key: Bytes::copy_from_slice(&record.key),
                 at,
-                bytes: (at.value_len <= SegmentRecord::VALUE_BYTES_MAX)
+                bytes: (at.stored_len <= SegmentRecord::VALUE_BYTES_MAX)
                     .then(|| Bytes::copy_from_slice(&bytes)),
             })
         })
@@ -424,12 +434,7 @@ impl RecordReader<'_> {
             .buffer
             .split_to(usize::try_from(len).expect("the buffer has the record"));
         let record = self.segment.decode(bytes.clone(), self.offset)?;
-        let at = ValueRef {
-            segment: self.segment.trailer.header.id,
-            offset: self.offset,
-            value_len: u32::try_from(record.value.len())
-                .expect("a record states its value length in 32 bits"),
-        };
+        let at = record.value_ref(self.segment.trailer.header.id, self.offset);
         self.offset += len;
         Ok((at, record, bytes))
     }

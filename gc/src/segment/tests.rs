@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nezha_vlog::fs::{CrashFs, FileCache, Fs, FsOperation, InjectedError, OsFs};
-use nezha_vlog::{DecodeError, SegmentId, ValueRef, encode_record};
+use nezha_vlog::{DecodeError, SegmentId, StoredValue, ValueRef, encode_record};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -130,9 +130,12 @@ fn every_record_is_read_back() {
         let on_disk = fs.len(segment.path()).unwrap();
         assert_eq!(segment.summary().file_bytes, on_disk);
         for ((key, value, log_index), at) in rows.iter().zip(refs) {
-            assert_eq!(segments.read_value(*at, key, *log_index).unwrap(), value);
+            assert_eq!(
+                segments.read_value(*at, key, *log_index).unwrap().stored_bytes(),
+                value
+            );
             if let Some(read) = segments.try_read_value(*at, key, *log_index).unwrap() {
-                assert_eq!(read, value);
+                assert_eq!(read.stored_bytes(), value);
             }
         }
         let mut walked = Vec::new();
@@ -140,7 +143,11 @@ fn every_record_is_read_back() {
         segment
             .walk(&mut |at, record| {
                 refs_walked.push(at);
-                walked.push((record.key, record.value, record.log_index));
+                walked.push((
+                    record.key,
+                    record.value.into_original().unwrap(),
+                    record.log_index,
+                ));
             })
             .unwrap();
         assert_eq!((&walked, &refs_walked), (rows, refs));
@@ -175,7 +182,7 @@ fn reading_a_wrong_key_log_index_or_offset_is_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let refs = write(&os(), dir.path(), SegmentId::value_segment(1), &small_rows()).unwrap();
     let segments = ValueSegments::open(&os(), dir.path(), &cache()).unwrap();
-    let offset_of = |result: Result<Bytes, Error>| match result {
+    let offset_of = |result: Result<StoredValue, Error>| match result {
         Err(Error::Corruption { offset, .. }) => offset,
         other => panic!("{other:?}"),
     };
@@ -191,7 +198,7 @@ fn reading_a_wrong_key_log_index_or_offset_is_corruption() {
     offset_of(segments.read_value(ValueRef { offset: 0, ..refs[0] }, b"a", 5));
     offset_of(segments.read_value(
         ValueRef {
-            value_len: u32::MAX,
+            stored_len: u32::MAX,
             ..refs[0]
         },
         b"a",
@@ -228,7 +235,7 @@ fn every_truncation_and_flipped_bit_is_detected() {
         // Valid records can still be read, corrupt ones never.
         for ((key, value, log_index), at) in small_rows().iter().zip(&refs) {
             if let Ok(read) = segments.read_value(*at, key, *log_index) {
-                assert_eq!(read, value, "{what}");
+                assert_eq!(read.stored_bytes(), value, "{what}");
             }
         }
     };

@@ -85,8 +85,6 @@ impl SegmentWriter {
                 records: self.records,
             });
         }
-        let value_len =
-            u32::try_from(record.value.len()).expect("a record states its value length in 32 bits");
         let offset = self.len();
         // A copy: the key must not keep the whole record in memory.
         let key = Bytes::copy_from_slice(&record.key);
@@ -115,11 +113,7 @@ impl SegmentWriter {
                 self.sync()?;
             }
         }
-        Ok(ValueRef {
-            segment: self.header.id,
-            offset,
-            value_len,
-        })
+        Ok(record.value_ref(self.header.id, offset))
     }
 
     /// Returns the size so far in bytes, not counting the block index and trailer.

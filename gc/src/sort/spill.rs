@@ -141,7 +141,8 @@ impl Drop for SpilledRun {
 fn encode(record: &SegmentRecord, out: &mut Vec<u8>) {
     out.put_u64_le(record.at.segment.get());
     out.put_u64_le(record.at.offset);
-    out.put_u32_le(record.at.value_len);
+    out.put_u32_le(record.at.stored_len);
+    out.put_u32_le(record.at.original_len);
     for field in [&*record.key, record.bytes.as_deref().unwrap_or_default()] {
         out.put_u32_le(field.len() as u32);
         out.put_slice(field);
@@ -153,7 +154,8 @@ fn decode(content: &mut Bytes) -> SegmentRecord {
     let at = ValueRef {
         segment: SegmentId::new(content.get_u64_le()),
         offset: content.get_u64_le(),
-        value_len: content.get_u32_le(),
+        stored_len: content.get_u32_le(),
+        original_len: content.get_u32_le(),
     };
     let mut field = || {
         let len = content.get_u32_le() as usize;

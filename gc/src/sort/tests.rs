@@ -19,7 +19,8 @@ fn records() -> Vec<SegmentRecord> {
         at: ValueRef {
             segment: SegmentId::new(1),
             offset: number,
-            value_len: 4000,
+            stored_len: 4000,
+            original_len: 9000,
         },
         bytes: (!number.is_multiple_of(10)).then(|| vec![number as u8; 4000].into()),
     };

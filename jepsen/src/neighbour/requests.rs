@@ -2,7 +2,8 @@
 //!
 //! None of them changes the members, the leader, the alarms, the history or the settings of gc. `Defragment`
 //! may run gc jobs. The requests write only keys below `neighbour/`. Their responses are large if the store
-//! has large values at `large/0`, below `large/`, and below `neighbour/lock/`.
+//! has large values at `large/0`, below `large/`, and below `neighbour/lock/`. The load `compressed` reads
+//! the values below `compressed/`, which should take far more memory than disk space.
 
 use std::sync::LazyLock;
 
@@ -12,6 +13,8 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::{BufMut, Bytes};
 use prost::Message;
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
+
+use crate::random;
 
 /// A request of one method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +60,15 @@ pub static REQUESTS: &[Request] = &[
     write("/nezha.v1.KvService/Delete", "", r#"{"key":"<neighbour/absent>"}"#),
     read("/nezha.v1.KvService/Get", "value", r#"{"key":"<large/0>"}"#),
     read("/nezha.v1.KvService/Scan", "range", r#"{"prefix":"<large/>"}"#),
+    read("/nezha.v1.KvService/Get", "compressed", r#"{"key":"<compressed/0>"}"#),
+    read("/nezha.v1.KvService/Scan", "compressed", r#"{"prefix":"<compressed/>"}"#),
     read("/nezha.v1.KvService/ListChildren", "", r#"{"prefix":"<large/>","sizes":true}"#),
+    read("/nezha.v1.KvService/BatchGet", "value", r#"{"keys":["<large/0>"]}"#),
+    read("/nezha.v1.KvService/BatchGet", "values", r#"{"keys":["<large/0>","<large/1>","<large/2>"]}"#),
+    write("/nezha.v1.KvService/BatchWrite", "put",
+        r#"{"operations":[{"put":{"key":"<neighbour/key>","value":"<200000>"}},
+            {"delete":{"key":"<neighbour/absent>"}}]}"#),
+    write("/nezha.v1.KvService/DeleteRange", "", r#"{"prefix":"<neighbour/absent>"}"#),
     read("/nezha.v1.OutcomeService/Prepare", "", EMPTY),
     // No leader has this term, so each call waits for its deadline.
     read("/nezha.v1.OutcomeService/Resolve", "waiter",
@@ -69,6 +80,7 @@ pub static REQUESTS: &[Request] = &[
     write("/etcdserverpb.KV/Put", "value", r#"{"key":"<neighbour/key>","value":"<200000>","prev_kv":true}"#),
     read("/etcdserverpb.KV/Range", "value", r#"{"key":"<large/0>"}"#),
     read("/etcdserverpb.KV/Range", "range", r#"{"key":"<large/>","range_end":"<large0>"}"#),
+    read("/etcdserverpb.KV/Range", "compressed", r#"{"key":"<compressed/>","range_end":"<compressed0>"}"#),
     read("/etcdserverpb.KV/RangeStream", "range", r#"{"key":"<large/>","range_end":"<large0>"}"#),
     write("/etcdserverpb.KV/DeleteRange", "", r#"{"key":"<neighbour/absent>"}"#),
     read("/etcdserverpb.KV/Txn", "range",
@@ -190,14 +202,15 @@ pub fn find_method(path: &str) -> Option<MethodDescriptor> {
     service.methods().find(|method| method.name() == name)
 }
 
-/// Returns the JSON of a template, in which `<text>` stands for this text in Base64, and `<N>` for N bytes.
+/// Returns the JSON of a template, in which `<text>` stands for this text in Base64, and `<N>` for N
+/// incompressible bytes.
 pub fn expand_template(template: &str) -> Bytes {
     let mut json = String::new();
     for (position, part) in template.split(['<', '>']).enumerate() {
         if position % 2 == 0 {
             json.push_str(part);
         } else if let Ok(bytes) = part.parse() {
-            BASE64_STANDARD.encode_string(vec![b'x'; bytes], &mut json);
+            BASE64_STANDARD.encode_string(random::bytes(1, bytes), &mut json);
         } else {
             BASE64_STANDARD.encode_string(part, &mut json);
         }

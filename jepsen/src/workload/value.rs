@@ -2,7 +2,7 @@
 //!
 //! A name is `<writer>.<number>~<length>`, unique in a run. The value contains the name, a line break, and
 //! pseudo-random bytes derived from the name. Every byte of a response is thus verified without a copy of the
-//! written values.
+//! written values. The name also decides whether those bytes are compressible, so every run has both kinds.
 
 use std::fmt::Write;
 
@@ -25,9 +25,18 @@ pub fn bytes(name: &str) -> Vec<u8> {
     bytes.extend_from_slice(name.as_bytes());
     bytes.push(END);
     let mut state = seed(name);
+    // Most values stay incompressible, so that a run still fills segments and needs snapshots.
+    let word_repeats = match next(next(state)) % 8 {
+        0 => len,
+        1 | 2 => 4,
+        _ => 1,
+    };
     while bytes.len() < len {
         state = next(state);
-        bytes.extend_from_slice(&state.to_le_bytes());
+        let end = len.min(bytes.len() + 8 * word_repeats);
+        while bytes.len() < end {
+            bytes.extend_from_slice(&state.to_le_bytes());
+        }
     }
     bytes.truncate(len);
     bytes
@@ -96,6 +105,14 @@ mod tests {
             assert_eq!(bytes.len(), len.max(name.len() + 1));
             assert_eq!(identify(&bytes), name);
         }
+    }
+
+    #[test]
+    fn some_values_are_compressible_and_most_are_not() {
+        let values = (0..800).map(|number| bytes(&name(&format!("a.{number}"), 1000)));
+        let repetitive = values.filter(|value| value[500..].windows(16).any(|pair| pair[..8] == pair[8..]));
+        let count = repetitive.count();
+        assert!((200..400).contains(&count), "{count} of 800");
     }
 
     #[test]

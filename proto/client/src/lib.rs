@@ -12,7 +12,9 @@
 //! |---|---|---|
 //! | Write or read many keys | [`Client::put_many`], [`Client::get_many`] | `bank.rs` |
 //! | Read a prefix | [`Client::scan_prefix`], [`Client::scan`] | `bank.rs`, `files.rs` |
-//! | Change several keys atomically | [`Client::transaction`], [`Client::txn`] | `bank.rs`, `files.rs` |
+//! | Write a key that expires | [`Client::put_with_ttl`] | |
+//! | Read or delete keys at one revision | [`Client::batch_get`], [`Client::delete_prefix`] | |
+//! | Change keys atomically | [`Client::batch_write`], [`Client::transaction`] | `bank.rs`, `files.rs` |
 //! | Follow changes | [`Client::watch`] | `discovery.rs` |
 //! | Write keys that vanish with their process | [`Client::session`] | `discovery.rs` |
 //! | Take a lock, or elect a leader | [`Session::lock`] | `election.rs` |
@@ -53,10 +55,12 @@ mod pipeline;
 mod pool;
 mod retry;
 mod rpc;
+mod shared_leases;
 mod write_ids;
 
 use std::sync::Arc;
 
+pub use api::batch::{BatchResult, WriteBatch};
 pub use api::cluster::MemberRef;
 pub use api::kv::{Condition, DeleteResult, GetResult, PutResult, VersionedValue};
 pub use api::lock::Lock;
@@ -77,6 +81,7 @@ pub use options::ClientOptions;
 use member_call::Addressee;
 use parking_lot::Mutex;
 use pool::Pool;
+use shared_leases::SharedLeases;
 use tokio::time::Instant;
 use write_ids::WriteIds;
 
@@ -94,6 +99,7 @@ struct Inner {
     pool: Pool,
     options: ClientOptions,
     write_ids: WriteIds,
+    shared_leases: SharedLeases,
     /// When the member list was last requested.
     synced_at: Mutex<Option<Instant>>,
 }
@@ -123,6 +129,7 @@ impl Client {
                 pool,
                 options,
                 write_ids: WriteIds::new(),
+                shared_leases: SharedLeases::default(),
                 synced_at: Mutex::default(),
             }),
             addressee: None,

@@ -171,6 +171,11 @@ pub(crate) fn is_redirected_read(kind: CallKind, error: &ApiError) -> bool {
     kind == CallKind::Read && error.leader.is_some()
 }
 
+/// Whether a member does not know the method of a call, or of the write that `Resolve` asks about.
+pub(crate) fn is_unsupported(error: &ApiError) -> bool {
+    error.code == Code::Unimplemented || error.violations.iter().any(|(field, _)| field == "method")
+}
+
 /// Returns the error of an attempt without a response.
 pub(crate) fn timeout_error(kind: CallKind, endpoint: &Endpoint, timeout: Duration) -> AttemptError {
     let cause = format!("no response within {} ms", timeout.as_millis());

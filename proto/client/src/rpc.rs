@@ -16,7 +16,8 @@ use tonic::{Request, Response, Status};
 
 /// The client sets no response size limit for these methods. A limit could hide that a transaction took
 /// effect, and a range or a lease may contain a million keys.
-const UNLIMITED_PATHS: [&str; 4] = [
+const UNLIMITED_PATHS: [&str; 5] = [
+    "/nezha.v1.KvService/BatchGet",
     "/nezha.v1.OutcomeService/",
     "/nezha.v1.TxnService/",
     "/nezha.v1.LeaseService/",
@@ -106,9 +107,8 @@ impl UnaryRequest {
         } else {
             2 * MESSAGE_BYTES_MAX
         };
-        let mut grpc = Grpc::new(channel.clone())
-            .max_decoding_message_size(bytes_max)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        // Requests have no limit here, because the server's error names the one that applies.
+        let mut grpc = Grpc::new(channel.clone()).max_decoding_message_size(bytes_max);
         let path = PathAndQuery::from_static(self.path);
         let codec = AnyCodec(self.decode);
         Box::pin(async move {

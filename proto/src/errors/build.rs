@@ -13,6 +13,9 @@ const ELECTION_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Retry delay while a member starts or stops.
 const LIFECYCLE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
+/// The advice for a value that exceeds the limit.
+pub const STORE_IN_PIECES: &str = "store a larger file in pieces, as proto/client/examples/files.rs does";
+
 /// This member is not the leader (`Some`), or knows no leader (`None`). Nothing was proposed.
 pub fn not_leader(node: &str, term: u64, leader: Option<LeaderHint>) -> CallError {
     let (reason, retry_delay, text) = match &leader {
@@ -139,7 +142,9 @@ pub fn key_too_large(actual: usize, limit: usize) -> CallError {
 
 /// The value is longer than `limit` bytes.
 pub fn value_too_large(actual: usize, limit: usize) -> CallError {
-    let text = format!("value too large: {actual} bytes, limit {limit} bytes");
+    let text = format!(
+        "value too large: {actual} bytes, limit {limit} bytes (--value-bytes-max); {STORE_IN_PIECES}"
+    );
     invalid(Reason::ValueTooLarge, "value", text).with_sizes(actual, limit)
 }
 
@@ -147,7 +152,8 @@ pub fn value_too_large(actual: usize, limit: usize) -> CallError {
 /// unknown.
 pub fn request_too_large(actual: usize, value_limit: usize) -> CallError {
     let text = format!(
-        "value too large: request of {actual} bytes, value limit {value_limit} bytes (--value-bytes-max)"
+        "value too large: request of {actual} bytes, value limit {value_limit} bytes (--value-bytes-max); \
+         {STORE_IN_PIECES}"
     );
     invalid(Reason::ValueTooLarge, "value", text).with_sizes(actual, value_limit)
 }

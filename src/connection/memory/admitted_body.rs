@@ -16,6 +16,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use http_body::{Body as HttpBody, Frame};
 use nezha_api::errors::{self, CallError};
+use nezha_api::field_count::Lists;
 use nezha_support::panics::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -174,8 +175,8 @@ pub struct MessageLimit {
     pub too_large: fn(actual: u64, limit: u64) -> CallError,
     /// Whether each message has a permit in the [`PermitSlot`]. Otherwise only a large unary one has.
     pub needs_permit: bool,
-    /// Whether the message is a transaction, which may have many submessages.
-    pub is_txn: bool,
+    /// Set if the message has lists, and so may have many submessages.
+    pub lists: Option<&'static Lists>,
 }
 
 type Admission = (Option<Permit>, Option<Upload>);
@@ -278,7 +279,7 @@ impl AdmittedBody {
             GZIP_RATIO_MAX
         };
         let memory = bytes.saturating_mul(ratio).min(message_bytes_max);
-        self.decode_cost = DecodeCost::of(bytes as usize, ratio > 1, self.limit.is_txn);
+        self.decode_cost = DecodeCost::of(bytes as usize, ratio > 1, self.limit.lists);
         let is_counted = self.limit.needs_permit || memory > UNCOUNTED_BYTES_MAX;
         let (purpose, is_upload) = match kind {
             BodyKind::Converted => {
@@ -450,7 +451,7 @@ impl HttpBody for AdmittedBody {
         match (this.poll_admitted(cx), &this.state) {
             (Poll::Pending, _) => this.count_buffered()?,
             (Poll::Ready(Some(Ok(frame))), BodyState::Open(0) | BodyState::Prefix)
-                if this.decode_cost == DecodeCost::Expensive =>
+                if matches!(this.decode_cost, DecodeCost::Expensive) =>
             {
                 this.last_frame = Some(frame);
                 this.decode_cost = DecodeCost::Cheap;

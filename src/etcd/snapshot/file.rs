@@ -34,7 +34,7 @@ impl<'a> EtcdFile<'a> {
             if sorter.is_full() {
                 before_run(&sorter)?;
             }
-            value_bytes_max = entry.value_len().max(value_bytes_max);
+            value_bytes_max = entry.original_len().max(value_bytes_max);
             sorter.push(entry.mod_revision, |record| {
                 let start = record.len();
                 record.put_u32_le(key.len() as u32);
@@ -119,12 +119,11 @@ impl<'a> FilePass<'a> {
         if entry.mod_revision == self.view.state().revision {
             self.add_deletes()?;
         }
-        self.writer.put(entry.key_value(key, value), entry.value_len())
+        self.writer.put(entry.key_value(key, value), entry.original_len())
     }
 
     fn put_read_values(&mut self, values: &mut ValueReader) -> io::Result<()> {
-        while let Some(row) = values.pop().map_err(to_io_error)? {
-            let value = row.value();
+        while let Some((row, value)) = values.pop_value().map_err(to_io_error)? {
             self.put(row.key, &row.entry, value)?;
         }
         Ok(())

@@ -85,18 +85,21 @@ fn ignore_others() -> io::Result<()> {
     Ok(())
 }
 
-/// Environment variable that tells a child process to exit when its parent does.
+/// Environment variable that tells a child process to exit when its parent does. It holds the parent's pid.
 pub const SUPERVISED: &str = "KVD_SUPERVISED";
 
-/// Ends this process when its parent `kvd local` ends: nodes without a supervisor would keep their ports.
+/// Stops this node when its parent `kvd local` exits: nodes without a supervisor would keep their ports.
 pub fn die_with_parent() {
-    if std::env::var_os(SUPERVISED).is_none() {
+    let Ok(supervisor) = std::env::var(SUPERVISED) else {
         return;
+    };
+    let terminate = rustix::process::Signal::TERM;
+    let mut result = rustix::process::set_parent_process_death_signal(Some(terminate));
+    // The kernel sends no signal for a parent that has already exited.
+    if std::os::unix::process::parent_id().to_string() != supervisor {
+        result = rustix::process::kill_process(rustix::process::getpid(), terminate);
     }
-    let parent = rustix::process::getppid();
-    let asked = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM));
-    // The parent may have ended before the call.
-    if asked.is_err() || rustix::process::getppid() != parent {
+    if result.is_err() {
         tracing::warn!(
             "cannot detect the end of the parent process; this node may continue to run without it"
         );

@@ -83,6 +83,21 @@ impl LogRetention {
         }
     }
 
+    /// Lets the entry cache drop what this member has applied and, on a leader, what every responding
+    /// follower has received.
+    pub fn trim_entry_cache(&self) {
+        let status = self.monitor.metrics();
+        let responding = status
+            .members
+            .iter()
+            .filter(|member| self.network.links.responds(member.id));
+        let positions = responding
+            .filter_map(|member| member.matched)
+            .chain([status.applied]);
+        let next_indexes = Vec::from_iter(positions.map(|index| index + 1));
+        self.store.log().trim_cache(&next_indexes);
+    }
+
     /// Returns each holder of a pin, with the index of its last entry.
     fn log_holders(&self, status: &RaftStatus, purged: u64) -> Vec<(LogHolder, u64)> {
         let mut holders = Vec::new();

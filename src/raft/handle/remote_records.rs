@@ -8,7 +8,6 @@ use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use nezha_api::{peer, transfer_time};
-use nezha_vlog::verify_record;
 use tokio::time::timeout;
 use tonic::Code;
 
@@ -38,7 +37,7 @@ impl RaftHandle {
 impl PeerQueries {
     /// Requests the records of index entries from the other members, all at once.
     pub async fn fetch_records(self: Arc<Self>, wanted: Vec<(Bytes, IndexEntry)>) -> Vec<Fetched> {
-        let bytes = wanted.iter().map(|(_, entry)| entry.value_len()).sum();
+        let bytes = wanted.iter().map(|(_, entry)| entry.stored_len()).sum();
         let wait = self.monitor.timing().outage() + transfer_time(bytes);
         let requests = wanted
             .iter()
@@ -64,10 +63,6 @@ impl PeerQueries {
                 async move { (member.voter, response.await) }
             })
             .collect();
-        let is_valid = |record: &Bytes| {
-            record.len() as u64 == entry.record_len(&key)
-                && verify_record(record, &key, entry.log_index).is_ok()
-        };
         // Raft may not have published the members yet.
         let mut result = if members.is_empty() {
             Fetched::Unavailable
@@ -76,7 +71,7 @@ impl PeerQueries {
         };
         while let Some(response) = responses.next().await {
             match response {
-                (_, Ok(record)) if is_valid(&record) => return Fetched::Record(record),
+                (_, Ok(record)) if entry.is_record(&key, &record) => return Fetched::Record(record),
                 (false, _) | (true, Err(Code::NotFound)) => {}
                 (true, _) => result = Fetched::Unavailable,
             }

@@ -70,7 +70,7 @@ impl RaftWriter {
         if id.is_some() && self.after_index().is_none() {
             return done(Err(WriteError::NotLeader { leader: None }));
         }
-        let needed = command::needed_level(command.request());
+        let needed = command::needed_level(&command);
         if needed > self.recent_writes.feature_level() && needed > self.store.index().state().feature_level {
             return done(Ok(Err(Refusal::FeatureLevel(needed))));
         }
@@ -109,6 +109,12 @@ impl RaftWriter {
         })
         .await;
         rx.await.unwrap_or_else(|_| Err(raft_stopped()))
+    }
+
+    /// Returns the feature level that this member has applied. It is committed and never decreases, so a
+    /// command that needs it stays valid whatever happens to the leadership.
+    pub fn feature_level(&self) -> u32 {
+        self.recent_writes.feature_level()
     }
 
     /// Returns a committed log index, which precedes all writes that are sent from now on.

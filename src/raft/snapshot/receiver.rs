@@ -2,7 +2,8 @@
 //!
 //! Each transfer runs in its own task, which owns the staged chunks and outlives any one connection.
 //! [`SnapshotReceiver`] hands new connections to that task, and the newest replaces the earlier ones. The
-//! task exits when the snapshot is installed, when another transfer replaces it, or after an idle timeout.
+//! task exits when the snapshot is installed, when another transfer replaces it, when this member has seen a
+//! later term, or after an idle timeout.
 
 use std::io::Write;
 use std::pin::{Pin, pin};
@@ -16,7 +17,7 @@ use nezha_api::peer::snapshot_part::Part;
 use nezha_api::peer::snapshot_response::Progress;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, interval, sleep_until, timeout};
+use tokio::time::{Instant, interval, sleep, timeout};
 use tokio_stream::wrappers::WatchStream;
 use tonic::Status;
 
@@ -426,8 +427,16 @@ impl Transfer {
     /// Returns the next message of the newest connection. Errors: the transfer has failed.
     async fn next_part(&mut self) -> Result<Option<Part>, Status> {
         loop {
-            let idle = self.shared.timeouts.idle;
-            let idle_deadline = self.disconnected_at + idle;
+            // Raft would reject the snapshot, and the new leader may need none.
+            if self.shared.installer.vote() > self.vote {
+                return Err(Status::aborted("the sender is no longer the leader"));
+            }
+            let TransferTimeouts { idle, keep_alive, .. } = self.shared.timeouts;
+            if self.connection.is_none() && self.disconnected_at.elapsed() >= idle {
+                return Err(Status::deadline_exceeded(format!(
+                    "no connection from the sender for {idle:?}"
+                )));
+            }
             tokio::select! {
                 biased;
                 connection = self.new_connections.recv() => match connection {
@@ -443,10 +452,7 @@ impl Transfer {
                     }
                     None => self.connection_lost(),
                 },
-                () = sleep_until(idle_deadline), if self.connection.is_none() => {
-                    return Err(Status::deadline_exceeded(format!("no connection from the sender for \
-                        {idle:?}")));
-                }
+                () = sleep(keep_alive) => {}
             }
         }
     }

@@ -192,7 +192,7 @@ fn a_transfer_without_progress_is_aborted_and_not_installed() {
         let mut node = sender().await;
         let member = TestMember::new(
             receiver(),
-            timeouts,
+            TIMEOUTS,
             3,
             &[Fault::Corrupt(4, CorruptField::Data); 10_000],
         );
@@ -346,6 +346,20 @@ fn an_abandoned_transfer_is_removed_after_the_idle_timeout() {
             member.store.reader().super_version().index().state().applied,
             None
         );
+        eventually("the staged store is deleted", || member.stores() == vec![1]).await;
+    });
+}
+
+/// Regression: until the idle timeout, the member reported the transfer and kept its disk space, although it
+/// had caught up from the new leader's log.
+#[test]
+fn the_transfer_of_a_deposed_leader_is_removed() {
+    run(async {
+        let mut node = sender().await;
+        let member = TestMember::new(receiver(), TIMEOUTS, 3, &[]);
+        let addr = serve_member(&member).await;
+        abandon(&mut node, &member, &addr).await;
+        member.follow(4);
         eventually("the staged store is deleted", || member.stores() == vec![1]).await;
     });
 }

@@ -500,7 +500,7 @@ fn concurrent_readers_get_complete_entries() {
                                 panic!()
                             };
                             let op = command.records().next().unwrap();
-                            assert_eq!(op.value.as_ref(), expected.lock()[at as usize]);
+                            assert_eq!(op.value.stored_bytes().as_ref(), expected.lock()[at as usize]);
                             at += 1;
                         }
                     }

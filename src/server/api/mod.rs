@@ -138,6 +138,7 @@ impl Services {
             raft.writer().clone(),
             write_controller.clone(),
             watch_hub.clone(),
+            store.executor().clone(),
         ));
         let authorizer = Arc::new(Authorizer::new(
             readiness.clone(),

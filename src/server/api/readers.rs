@@ -1,11 +1,12 @@
-//! The thread pools on which handlers read value files and scan the index.
+//! Where handlers read value files and scan the index: on thread pools, or in turns on the async workers.
 
 use std::sync::Arc;
 
 use nezha_api::errors::{self, CallError, Reason};
-use nezha_connection::memory::Limit;
+use nezha_connection::memory::{Limit, Slot};
 use nezha_store::{PinRevoked, StoreReader};
-use tokio::sync::Semaphore;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Code;
 
 use crate::gate::call_context::CallContext;
@@ -13,6 +14,9 @@ use crate::node_state::Responder;
 
 /// Maximum number of threads in each pool; further reads wait in order.
 const THREADS_MAX: usize = 64;
+/// Maximum number of short scans that may be ready to run, per async worker. Each can take a few
+/// milliseconds, and Raft's tasks queue behind them.
+const TURNS_PER_WORKER: usize = 4;
 
 /// Returns the error for a call whose reader has lost its pin: SCAN_EXPIRED.
 pub fn revoked_error(call: &CallContext) -> CallError {
@@ -30,6 +34,13 @@ pub struct Readers {
     store: Arc<StoreReader>,
     /// The first read of each connection or user uses a separate pool, so that it waits behind few others.
     pools: [Arc<Semaphore>; 2],
+    turns: Semaphore,
+}
+
+/// Permission to read one short scan from memory on the async worker. Drop it before waiting for anything.
+pub(crate) struct Turn<'a> {
+    _own: Slot,
+    _shared: SemaphorePermit<'a>,
 }
 
 impl Readers {
@@ -39,7 +50,23 @@ impl Readers {
             responder,
             store,
             pools,
+            turns: Semaphore::new(TURNS_PER_WORKER * Handle::current().metrics().num_workers()),
         }
+    }
+
+    /// Waits for a [`Turn`]. Returns `None` if the caller's connection or user already has its maximum of
+    /// reads, so that a flood goes to the threads instead.
+    pub(crate) async fn turn(&self, call: &CallContext) -> Option<Turn<'_>> {
+        let own = call
+            .user_limits(self.store.system().auth())
+            .try_acquire(Limit::Readers, 1)?;
+        let shared = self.turns.acquire().await.ok()?;
+        // Without this, no two scans would ever compete for a turn, and all of them would be ready at once.
+        tokio::task::yield_now().await;
+        Some(Turn {
+            _own: own,
+            _shared: shared,
+        })
     }
 
     /// Runs `read` on a blocking thread, when one is free. Errors: TIMED_OUT.

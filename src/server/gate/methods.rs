@@ -58,6 +58,13 @@ methods! {
         Client, Small, scan, |_| Local;
     LIST_CHILDREN(v1::ListChildrenRequest): ["/nezha.v1.KvService/ListChildren"],
         Client, Small, children, |_| Local;
+    BATCH_GET(v1::BatchGetRequest): ["/nezha.v1.KvService/BatchGet"],
+        Client, Txn, |batch| batch.keys.iter().flat_map(read_key).collect(), |_| Local;
+    // These two are translated, and then pass the gate as TXN.
+    BATCH_WRITE(v1::BatchWriteRequest): ["/nezha.v1.KvService/BatchWrite"],
+        Client, Txn, any_user, |_| Local => BatchWrite;
+    KV_DELETE_RANGE(v1::DeleteRangeRequest): ["/nezha.v1.KvService/DeleteRange"],
+        Client, Small, any_user, |_| Local => KvDeleteRange;
     // Each operation passes the gate as PUT, DELETE or GET.
     PIPELINE(()): ["/nezha.v1.PipelineService/Pipeline"],
         Client, Pipeline, any_user, |_| Local;
@@ -305,9 +312,13 @@ pub enum ResponseKind {
     Put,
     /// Of `KvService.Delete`.
     Delete,
+    /// Of `KvService.BatchWrite`.
+    BatchWrite,
+    /// Of `KvService.DeleteRange`.
+    KvDeleteRange,
     /// Of etcd's `KV.Put`.
     EtcdPut,
-    /// Of a delete of a key range.
+    /// Of etcd's `KV.DeleteRange`.
     DeleteRange,
     /// Of a transaction.
     Txn,
@@ -357,7 +368,7 @@ pub enum Size {
     Small,
     /// One value.
     Value,
-    /// Any number of values.
+    /// Lists of any number of keys and values.
     Txn,
     /// A stream of messages without keys.
     SmallStream,

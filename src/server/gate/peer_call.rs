@@ -21,7 +21,7 @@ const RESPONSE_LIMIT: MessageLimit = MessageLimit {
     kind: BodyKind::Response,
     message_bytes_max: u32::MAX as u64,
     too_large: |_, _| unreachable!("the length of a message has 32 bits"),
-    is_txn: false,
+    lists: None,
     needs_permit: false,
 };
 

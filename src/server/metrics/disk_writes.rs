@@ -24,7 +24,7 @@ pub(crate) struct DiskWrites {
 }
 
 impl DiskWrites {
-    /// Reads the kernel's counters; `None` if it keeps none. Never waits for a disk.
+    /// Reads the kernel's counters; `None` if they are missing or incomplete. Never waits for a disk.
     pub fn measure() -> Option<Self> {
         let (mut log_writer, mut index) = (0, 0);
         for thread in fs::read_dir("/proc/self/task").ok()?.flatten() {
@@ -35,6 +35,9 @@ impl DiskWrites {
                 _ => continue,
             };
             *sum += written_by(&thread)?;
+        }
+        if !includes_log(&log_writer) {
+            return None;
         }
         // An entry is counted when it is queued, slightly before it is written.
         let log = LOG_ENTRY_BYTES.get().min(log_writer);
@@ -50,6 +53,12 @@ impl DiskWrites {
 /// Returns the bytes that this process has written to disk. The kernel does not count writes to a tmpfs.
 pub(crate) fn written_bytes() -> Option<u64> {
     written_by(Path::new("/proc/self"))
+}
+
+/// Whether the kernel's count of `written` bytes includes the log. Every entry is written at least once, so a
+/// count far below their size means that the kernel misses writes.
+pub(crate) fn includes_log(written: &u64) -> bool {
+    *written >= LOG_ENTRY_BYTES.get() / 2
 }
 
 /// Reads the counter of a process or thread from its directory in /proc.

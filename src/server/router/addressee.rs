@@ -11,7 +11,7 @@ use nezha_store::data_dir::Identity;
 use nezha_transport::{CLUSTER_ID_HEADER, FROM_HEADER, TO_HEADER, header_number};
 use tonic::body::Body;
 use tonic::codegen::Service;
-use tonic::codegen::http::{Request, Response};
+use tonic::codegen::http::{HeaderMap, Request, Response};
 
 use super::{ResponseFuture, reject};
 use crate::gate::methods::{MethodRules, Ports};
@@ -44,6 +44,20 @@ fn may_relay(request: &Request<Body>) -> bool {
         && MethodRules::find(request.uri().path()).is_some_and(|row| row.ports == Ports::Relayed)
 }
 
+/// Refuses an id that is not a number. It would count as "any", so the call would run on the wrong member.
+fn check_syntax(headers: &HeaderMap) -> Result<(), CallError> {
+    for (name, id) in [(TO_HEADER, "member"), (CLUSTER_ID_HEADER, "cluster")] {
+        for value in headers.get_all(name) {
+            let text = String::from_utf8_lossy(value.as_bytes());
+            if text.parse::<u64>().is_err() {
+                let text = format!("must be a decimal {id} id, not '{text:.40}'");
+                return Err(errors::invalid_request(name, &text));
+            }
+        }
+    }
+    Ok(())
+}
+
 fn check(identity: &Identity, request: &Request<Body>) -> Result<(), CallError> {
     let headers = request.headers();
     let cluster = header_number(headers, CLUSTER_ID_HEADER);
@@ -74,6 +88,9 @@ where
     }
 
     fn call(&mut self, request: Request<Body>) -> ResponseFuture {
+        if let Err(error) = check_syntax(request.headers()) {
+            return reject(error);
+        }
         if !request.headers().contains_key(CLUSTER_ID_HEADER) {
             return self.router.call(request);
         }

@@ -113,7 +113,7 @@ mod tests {
             message_bytes_max: 1 << 20,
             too_large: |_, _| unreachable!(),
             needs_permit: true,
-            is_txn: true,
+            lists: Some(&nezha_api::field_count::TXN),
         };
         let message = Body::new(Full::new(Bytes::from([&[1, 0, 0, 1, 0][..], &[0; 256]].concat())));
         let body = AdmittedBody::new(

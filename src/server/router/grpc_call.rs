@@ -1,5 +1,6 @@
 //! One gRPC call: admits and decodes its request, runs a handler, and sends the response.
 
+use std::any::TypeId;
 use std::convert::Infallible;
 use std::sync::Arc;
 
@@ -10,7 +11,8 @@ use http_body_util::BodyExt;
 use nezha_api::MESSAGE_BYTES_MAX;
 use nezha_api::chunks::{COPIED_BYTES_MAX, EncodeChunks, encode_stream};
 use nezha_api::codec::{AnyCodec, AnyMessage, Decode, SizedCodec};
-use nezha_api::errors::{self, CallError};
+use nezha_api::errors::{self, CallError, STORE_IN_PIECES};
+use nezha_api::field_count::Lists;
 use nezha_connection::memory::{
     Account, Admitted, AdmittedBody, BodyKind, MessageLimit, Permit, PermitSlot, grpc_body,
 };
@@ -76,14 +78,14 @@ pub(super) fn error_response(error: CallError) -> Response<Body> {
     Status::from(error).into_http()
 }
 
-/// Returns a method's request size limit.
-pub(super) fn request_limit(size: Size, value_bytes_max: u64) -> MessageLimit {
+/// Returns the size limit of a method whose requests have the type `Q`.
+pub(super) fn request_limit<Q: RequestMessage>(size: Size, value_bytes_max: u64) -> MessageLimit {
     let with_values = |kind, message_bytes_max, too_large| MessageLimit {
         kind,
         message_bytes_max,
         too_large,
         needs_permit: true,
-        is_txn: matches!(size, Size::Txn),
+        lists: Lists::of(TypeId::of::<Q>()),
     };
     let small = |kind, bytes_max| MessageLimit {
         needs_permit: false,
@@ -93,7 +95,7 @@ pub(super) fn request_limit(size: Size, value_bytes_max: u64) -> MessageLimit {
     match size {
         Size::Small => small(BodyKind::Unary, SMALL_MESSAGE_BYTES_MAX),
         Size::Value => with_values(BodyKind::Unary, value, value_request_too_large),
-        Size::Txn => with_values(BodyKind::Unary, MESSAGE_BYTES_MAX as u64, message_too_large),
+        Size::Txn => with_values(BodyKind::Unary, MESSAGE_BYTES_MAX as u64, txn_too_large),
         Size::SmallStream => small(BodyKind::Stream, STREAM_MESSAGE_BYTES_MAX),
         Size::WatchStream => small(BodyKind::Stream, SMALL_MESSAGE_BYTES_MAX),
         Size::Pipeline => with_values(BodyKind::Stream, pipeline, pipeline_request_too_large),
@@ -103,6 +105,14 @@ pub(super) fn request_limit(size: Size, value_bytes_max: u64) -> MessageLimit {
 fn value_request_too_large(actual: u64, limit: u64) -> CallError {
     let size = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
     errors::request_too_large(size(actual), size(limit.saturating_sub(ENVELOPE_BYTES)))
+}
+
+fn txn_too_large(actual: u64, limit: u64) -> CallError {
+    let text = format!(
+        "has {actual} bytes, limit {limit} for a batch or transaction; split it, and note that each value \
+         must also fit --value-bytes-max; {STORE_IN_PIECES}"
+    );
+    errors::invalid_request("message", &text)
 }
 
 fn pipeline_request_too_large(actual: u64, limit: u64) -> CallError {

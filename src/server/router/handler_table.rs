@@ -116,7 +116,7 @@ impl<S: Send + Sync + 'static> Handlers<S> {
     }
 
     fn insert<Q: RequestMessage>(&mut self, method: &'static Method<Q>, serve: Serve) {
-        let limit = request_limit(method.row.size, self.value_bytes_max);
+        let limit = request_limit::<Q>(method.row.size, self.value_bytes_max);
         self.handlers.push(Handler {
             row: &method.row,
             limit,

@@ -4,9 +4,12 @@ use std::sync::Arc;
 
 use http_body_util::BodyExt;
 use nezha_api::errors::{self, CallError};
-use nezha_api::etcd::{CompactionRequest, CompactionResponse, TxnRequest, TxnResponse};
-use nezha_api::v1::{ImportRequest, ImportResponse};
-use nezha_connection::memory::{Purpose, Reply};
+use nezha_api::etcd::{CompactionRequest, CompactionResponse, RequestOp, TxnRequest, TxnResponse};
+use nezha_api::v1::{
+    BatchGetRequest, BatchWriteRequest, BatchWriteResponse, DeleteRangeRequest, DeleteRangeResponse,
+    ImportRequest, ImportResponse, ResponseHeader,
+};
+use nezha_connection::memory::{Admitted, Purpose, Reply};
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic_health::pb::health_server::HealthServer;
@@ -15,7 +18,7 @@ use tower::Service;
 use super::grpc_call::{UnaryResponse, error_response, zero_copy_response};
 use super::handler_table::{Handler, Handlers, serve_read};
 use crate::api::grpc_health::HealthHandler;
-use crate::api::txn::{TxnReply, admit_list_bytes, admit_lists};
+use crate::api::txn::{TxnReply, admit_list_bytes, admit_lists, batch};
 use crate::api::{Services, pipeline};
 use crate::gate::call_context::{CallContext, Origin};
 use crate::gate::methods::{self, Access};
@@ -29,6 +32,7 @@ pub(super) fn handlers(services: &Arc<Services>) -> Vec<Handler> {
     let mut all = Handlers::new(services, services.clone());
     add_unary_methods(&mut all);
     add_kv_methods(&mut all);
+    add_batch_methods(&mut all);
     add_stream_methods(&mut all);
     let standard = standard_services(services);
     all.add(&methods::STANDARD, move |services, call| {
@@ -152,6 +156,19 @@ fn add_kv_methods(all: &mut Handlers<Services>) {
     });
 }
 
+/// Adds the multi-key methods of `KvService`.
+fn add_batch_methods(all: &mut Handlers<Services>) {
+    all.add(&methods::BATCH_GET, |services, call| {
+        call.unary(|request: BatchGetRequest, call| async move {
+            let _lists = admit_list_bytes(request.keys.len() * size_of::<RequestOp>(), &call)?;
+            let handler = |request, call| services.txn.batch_get(request, call);
+            serve_read(&services.gate, &methods::BATCH_GET, request, call, handler).await
+        })
+    });
+    all.self_admitting(&methods::BATCH_WRITE, batch_write);
+    all.self_admitting(&methods::KV_DELETE_RANGE, delete_range);
+}
+
 fn add_stream_methods(all: &mut Handlers<Services>) {
     all.add(&methods::KEEP_ALIVE_STREAM, |services, call| {
         call.streaming(move |requests, call| {
@@ -219,6 +236,48 @@ async fn txn(
     let handler = |request, call| txn.txn(request, call);
     let reply = gate.serve(&methods::TXN, request, call, handler).await;
     reply.map(TxnReply::Whole)
+}
+
+async fn batch_write(
+    services: Arc<Services>,
+    request: BatchWriteRequest,
+    mut call: CallContext,
+) -> Result<BatchWriteResponse, CallError> {
+    let decoded_lists = admit_list_bytes(size_of_val(&*request.operations), &call)?;
+    services
+        .gate
+        .admit(methods::BATCH_WRITE.with(&request), &mut call)
+        .await?;
+    let txn = services.txn.batch_write_txn(request)?;
+    drop(decoded_lists);
+    run_translated(&services, txn, call, batch::batch_write_response).await
+}
+
+async fn delete_range(
+    services: Arc<Services>,
+    request: DeleteRangeRequest,
+    mut call: CallContext,
+) -> Result<DeleteRangeResponse, CallError> {
+    services
+        .gate
+        .admit(methods::KV_DELETE_RANGE.with(&request), &mut call)
+        .await?;
+    let txn = batch::delete_range_txn(request)?;
+    run_translated(&services, txn, call, batch::delete_range_response).await
+}
+
+/// Runs the transaction that a call of `KvService` stands for, and converts its response, which has no keys.
+async fn run_translated<A>(
+    services: &Services,
+    request: TxnRequest,
+    call: CallContext,
+    convert: fn(ResponseHeader, &TxnResponse) -> A,
+) -> Result<A, CallError> {
+    let _lists = admit_lists(&request, &call)?;
+    let handler = |request, call| services.txn.txn(request, call);
+    let Admitted(response, _) = services.gate.serve(&methods::TXN, request, call, handler).await?;
+    let revision = response.header.unwrap_or_default().revision.cast_unsigned();
+    Ok(convert(services.node.responder.header(revision), &response))
 }
 
 /// Charges for an import step's decoded lists, and runs the step on the leader.

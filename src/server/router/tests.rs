@@ -15,7 +15,7 @@ async fn put(body: &'static str) -> Status {
         request: Request::new(Body::new(body.to_owned())),
         origin: Origin::Client,
         dialect: &NATIVE,
-        limit: request_limit(Size::Value, 100),
+        limit: request_limit::<()>(Size::Value, 100),
         metrics: CallMetrics::start("", Instant::now()),
         account: Account::internal(),
     };

@@ -133,17 +133,19 @@ pub(crate) fn account(
     // A record is bounded by the frame size limit, far below i64::MAX.
     let signed = |bytes: u64| i64::try_from(bytes).expect("a record is shorter than 2^63 bytes");
     if let Some(old) = old {
-        let bytes = record_len(key.len(), old.value_len);
+        let bytes = record_len(key.len(), old.stored_len);
         state.keys -= 1;
         state.live_bytes -= bytes;
+        state.saved_bytes -= (old.original_len - old.stored_len) as u64;
         if let Some(segment) = old.segment {
             *live_delta.entry(segment).or_default() -= signed(bytes);
         }
     }
     if let Some(new) = new {
-        let bytes = record_len(key.len(), new.value_len);
+        let bytes = record_len(key.len(), new.stored_len);
         state.keys += 1;
         state.live_bytes += bytes;
+        state.saved_bytes += (new.original_len - new.stored_len) as u64;
         if let Some(segment) = new.segment {
             *live_delta.entry(segment).or_default() += signed(bytes);
         }

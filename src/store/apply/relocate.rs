@@ -82,7 +82,8 @@ impl Store {
             for Relocation { from, to, .. } in batch {
                 // The store adds a value segment only after its sync.
                 assert!(
-                    super_version.values().get(to.segment).is_some() && to.value_len == from.value_len,
+                    super_version.values().get(to.segment).is_some()
+                        && (to.stored_len, to.original_len) == (from.stored_len, from.original_len),
                     "I6: cannot relocate {from:?} to {to:?}, which is not a durable copy of the same length"
                 );
             }

@@ -60,7 +60,7 @@ impl Totals {
     fn add(&mut self, key: &Bytes, previous: Option<IndexEntryMeta>) {
         self.written_keys += 1;
         self.written_key_bytes += key.len() as u64;
-        self.previous_bytes += previous.map_or(0, |meta| meta.value_len as u64);
+        self.previous_bytes += previous.map_or(0, |meta| meta.original_len as u64);
     }
 
     fn check(&self) -> Result<(), Refusal> {

@@ -215,7 +215,7 @@ fn unreported_bytes(batch: &[SegmentRecord]) -> u64 {
 }
 
 fn len_in_file(record: &SegmentRecord) -> u64 {
-    record_len(record.key.len(), record.at.value_len as usize)
+    record_len(record.key.len(), record.at.stored_len as usize)
 }
 
 /// Arranges sorted segments in as few runs as possible. The segments of a run ascend, and do not overlap.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nezha_gc::plan::{GcJob, GcReason, LEVEL_HISTORY, LEVEL_LOG};
-use nezha_vlog::{SegmentId, encode_record};
+use nezha_vlog::{SegmentId, StoredValue};
 
 use crate::index::IndexEntry;
 use crate::marks::MissingValues;
@@ -143,23 +143,26 @@ impl<'a> RepairReader<'a> {
         local.submit();
         let mut wanted = Vec::new();
         for RepairRow { row, .. } in &mut rows {
-            match local.pop() {
-                Ok(Some(read)) => *row = read,
+            // Reading the value too finds records that cannot be decompressed.
+            match local.pop_value() {
+                Ok(Some((read, _))) => *row = read,
                 // Also after an I/O error, which a bad sector causes.
                 _ => wanted.push((row.key.clone(), row.entry.clone())),
             }
         }
         let unread = rows.iter_mut().filter(|live| live.row.record.is_none());
         for (RepairRow { row, replaced_at }, fetched) in unread.zip((self.fetch)(wanted)) {
-            if let Fetched::Record(record) = fetched {
-                row.record = Some(record);
-            } else if let Ok(cached) = super_version.read_local(&row.entry, &row.key) {
-                // The entry cache has the last intact copy.
-                row.record = Some(encode_record(row.entry.log_index, &row.key, &cached));
-            } else {
+            let is_unavailable = fetched == Fetched::Unavailable;
+            let copy = match fetched {
+                Fetched::Record(record) => Some(record),
+                // The entry cache may have the last intact copy.
+                _ => super_version.record_for_repair(&row.entry, &row.key).ok(),
+            };
+            // A copy that cannot be decompressed would repair nothing.
+            row.record = copy.filter(|record| StoredValue::of_verified(record).into_original().is_ok());
+            if row.record.is_none() {
                 self.missing_bytes += row.entry.record_len(&row.key);
-                self.missing
-                    .add(&row.key, *replaced_at, fetched == Fetched::Unavailable);
+                self.missing.add(&row.key, *replaced_at, is_unavailable);
             }
         }
         rows.retain(|live| live.row.record.is_some());

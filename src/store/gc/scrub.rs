@@ -140,7 +140,9 @@ fn verify_segment(
     let log_dir = &super_version.log_dir;
     if let Some(segment) = values.get(id) {
         let walked = segment.reopen_uncached().and_then(|segment| {
-            segment.walk(&mut |_, record| on_read(record_len(record.key.len(), record.value.len())))
+            segment.walk(&mut |_, record| {
+                on_read(record_len(record.key.len(), record.value.stored_bytes().len()))
+            })
         });
         return walked.map_err(|error| StoreError::values(values.dir(), error));
     }

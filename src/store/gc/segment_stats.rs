@@ -20,10 +20,8 @@ pub struct StoreStats {
     pub usage: Usage,
     /// The part of the live bytes that belongs to the history.
     pub history_value_bytes: u64,
-    /// Garbage in the active log segment.
-    pub active_garbage_bytes: u64,
-    /// Size of the active log segment.
-    pub active_bytes: u64,
+    /// The active log segment, which is never eligible.
+    pub active: Option<SegmentStat>,
     /// Size of the segments that GC or a snapshot has replaced, and that are not deleted yet.
     pub obsolete_bytes: u64,
 }
@@ -80,9 +78,10 @@ impl Store {
         let mut file_bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
         file_bytes += self.gc_output.load(Ordering::Relaxed);
         let mut last = 0;
-        for segment in segments.iter().filter(|segment| segment.sealed) {
+        let mut active = None;
+        for segment in &segments {
             last = last.max(segment.last.unwrap_or(0));
-            stats.push(SegmentStat {
+            let stat = SegmentStat {
                 id: segment.id,
                 level: LEVEL_LOG,
                 bytes: segment.bytes,
@@ -92,8 +91,13 @@ impl Store {
                 scanned_bytes: scanned.get(&segment.id).copied().unwrap_or(0),
                 history_value_bytes: history_of(&segment.id),
                 keys: None,
-                eligible: last <= purgeable && is_eligible(&segment.id),
-            });
+                eligible: segment.sealed && last <= purgeable && is_eligible(&segment.id),
+            };
+            if segment.sealed {
+                stats.push(stat);
+            } else {
+                active = Some(stat);
+            }
         }
         for segment in super_version.values.segments() {
             let summary = segment.summary();
@@ -127,13 +131,11 @@ impl Store {
         let replaced = stats.iter().filter(|stat| obsolete.contains(&stat.id));
         let obsolete_bytes = replaced.map(|stat| stat.bytes).sum::<u64>()
             + self.obsolete_files().replaced_store_bytes(super_version.number);
-        let active = segments.iter().find(|segment| !segment.sealed);
         Ok(StoreStats {
             store: super_version.number,
             segments: stats,
             history_value_bytes: history.values().sum(),
-            active_garbage_bytes: active.map_or(0, |active| active.bytes.saturating_sub(live_of(&active.id))),
-            active_bytes: active.map_or(0, |active| active.bytes),
+            active,
             obsolete_bytes,
             usage: Usage {
                 file_bytes,

@@ -1,5 +1,5 @@
 //! Hashes a key range, so that replicas can be compared. Replicas that have applied the same log have the
-//! same hash, no matter where GC has put their values.
+//! same hash, no matter where GC has put their values or whether they are compressed.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -120,12 +120,12 @@ impl StateHash {
         self.head.put_u64_le(entry.mod_revision);
         self.head.put_u64_le(entry.version);
         self.head.put_i64_le(entry.lease);
-        self.head.put_u64_le(entry.value_len() as u64);
+        self.head.put_u64_le(entry.original_len() as u64);
         self.sha.update(&self.head);
         if let Some(value) = value {
             assert_eq!(
                 value.len(),
-                entry.value_len(),
+                entry.original_len(),
                 "value length differs from the index entry"
             );
             self.sha.update(value);
@@ -260,7 +260,7 @@ impl RangeHasher<'_> {
             &mut |key, entry| {
                 added = self.add(Vec::new(), &key, Some(&entry));
                 self.result.keys += 1;
-                self.result.bytes += (key.len() + entry.value_len()) as u64;
+                self.result.bytes += (key.len() + entry.original_len()) as u64;
                 self.result.last_key = key;
                 if added.is_err() || self.result.keys == options.keys_max {
                     ControlFlow::Break(())
@@ -343,11 +343,15 @@ impl RangeHasher<'_> {
     }
 
     fn add_read_values(&mut self) -> Result<(), HashError> {
-        while let Some(row) = self.values.pop()? {
+        while let Some((row, value)) = self.values.pop_value()? {
+            // A batch of small records can decompress to gigabytes.
+            if (self.is_canceled)() {
+                return Err(HashError::Canceled);
+            }
             let pending = self.pending.pop_front().expect("each row has an item");
             self.hash.sha.update(pending.prefix);
             if pending.has_entry {
-                self.hash.add(&row.key, &row.entry, Some(&row.value()[..]));
+                self.hash.add(&row.key, &row.entry, Some(&value[..]));
             }
         }
         Ok(())

@@ -26,8 +26,10 @@ pub const V0_3: u32 = 4;
 pub const WRITE_IDS: u32 = 5;
 /// Members may prepare their log segments, which version 0.3 cannot open.
 pub const PREPARED_SEGMENTS: u32 = 6;
+/// Value records may be compressed.
+pub const COMPRESSION: u32 = 7;
 /// Highest level that this build can apply.
-const LEVEL_MAX: u32 = PREPARED_SEGMENTS;
+const LEVEL_MAX: u32 = COMPRESSION;
 /// Highest level of 0.4, the oldest release that may share a cluster with this build.
 const OLDEST_PEER: u32 = PREPARED_SEGMENTS;
 

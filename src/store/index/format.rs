@@ -8,8 +8,8 @@
 //! 00 'F'                         format: "NZHAIDX\0", version u32
 //! 00 'S'                         state: version u8 = 4, applied opt, installed_at opt, revision u64,
 //!                                max_node_id u64, keys u64, live_bytes u64, next_value_segment u64,
-//!                                feature_level u32, length of the history state u32,
-//!                                `HistoryState` as protobuf
+//!                                feature_level u32, length of the rest u32,
+//!                                `HistoryState` and `StateAdditions` as one protobuf message
 //! 00 'M'                         membership: version u8 = 4, log id opt, encoded membership to the end
 //! 00 'L' segment u64             the segment's live bytes u64; absent when 0
 //! 00 'H' bucket u64 segment u64  the bucket's share of those bytes u64; absent when 0
@@ -20,10 +20,12 @@
 //! opt    present u8 (0 or 1), term u64, node u64, index u64 (zeros when absent)
 //!
 //! entry  format u8: version 2 in the high half; bit 0: the value is inline;
-//!                   bit 1: the value is in a value segment; bit 2: the key has a lease
+//!                   bit 1: the value is in a value segment; bit 2: the key has a lease;
+//!                   bit 3: the value is compressed, and so not inline
 //!        varints:   create_revision, mod_revision, version of the key, log_index, lease (if it has one)
 //!        if inline: the value, to the end
-//!        otherwise: varints: segment without its highest bit, offset, value_len
+//!        otherwise: varints: segment without its highest bit, offset, stored_len,
+//!                   original_len (if it is compressed)
 //! ```
 
 use bytes::{Buf, BufMut, Bytes};
@@ -54,6 +56,7 @@ const ENTRY_VERSION: u8 = 2 << 4;
 const INLINE: u8 = 1;
 const IN_VALUE_SEGMENT: u8 = 2;
 const HAS_LEASE: u8 = 4;
+const COMPRESSED: u8 = 8;
 /// Capacity for an entry with numbers of average length and without an inline value.
 const ENTRY_BYTES: usize = 32;
 /// Bit that distinguishes value segments from log segments.
@@ -142,7 +145,7 @@ pub(super) fn decode_format(bytes: &[u8]) -> Result<u32, DecodeError> {
 }
 
 pub(super) fn encode_entry(entry: &IndexEntry) -> Vec<u8> {
-    let inline_bytes = entry.segment().map_or(entry.value_len(), |_| 0);
+    let inline_bytes = entry.segment().map_or(entry.stored_len(), |_| 0);
     let mut out = Vec::with_capacity(ENTRY_BYTES + inline_bytes);
     put_entry(entry, &mut out);
     out
@@ -150,16 +153,17 @@ pub(super) fn encode_entry(entry: &IndexEntry) -> Vec<u8> {
 
 /// Appends the encoding of an entry.
 pub fn put_entry(entry: &IndexEntry, out: &mut Vec<u8>) {
-    let (inline, segment) = match &entry.location {
-        ValueLocation::At(at) => (None, at.segment.get()),
-        ValueLocation::Inline(value) => (Some(value), 0),
+    let (inline, segment, is_compressed) = match &entry.location {
+        ValueLocation::At(at) => (None, at.segment.get(), at.is_compressed()),
+        ValueLocation::Inline(value) => (Some(value), 0, false),
     };
     let flag = |is_set, flag| if is_set { flag } else { 0 };
     out.put_u8(
         ENTRY_VERSION
             | flag(inline.is_some(), INLINE)
             | flag(segment & VALUE_SEGMENT_BIT != 0, IN_VALUE_SEGMENT)
-            | flag(entry.lease != 0, HAS_LEASE),
+            | flag(entry.lease != 0, HAS_LEASE)
+            | flag(is_compressed, COMPRESSED),
     );
     encode_varint(entry.create_revision, out);
     encode_varint(entry.mod_revision, out);
@@ -172,7 +176,10 @@ pub fn put_entry(entry: &IndexEntry, out: &mut Vec<u8>) {
         ValueLocation::At(at) => {
             encode_varint(segment & !VALUE_SEGMENT_BIT, out);
             encode_varint(at.offset, out);
-            encode_varint(at.value_len.into(), out);
+            encode_varint(at.stored_len.into(), out);
+            if is_compressed {
+                encode_varint(at.original_len.into(), out);
+            }
         }
         ValueLocation::Inline(value) => out.extend_from_slice(value),
     }
@@ -182,9 +189,10 @@ pub fn put_entry(entry: &IndexEntry, out: &mut Vec<u8>) {
 pub fn decode_entry(mut bytes: &[u8]) -> Result<IndexEntry, DecodeError> {
     const WHAT: &str = "entry";
     let format = bytes.try_get_u8().map_err(|_| DecodeError::Number(WHAT))?;
+    let location_flag = if format & INLINE == 0 { COMPRESSED } else { INLINE };
     expect_tag(
         "entry format",
-        format & !(INLINE | IN_VALUE_SEGMENT | HAS_LEASE),
+        format & !(location_flag | IN_VALUE_SEGMENT | HAS_LEASE),
         ENTRY_VERSION,
     )?;
     let create_revision = varint(&mut bytes, WHAT)?;
@@ -202,13 +210,25 @@ pub fn decode_entry(mut bytes: &[u8]) -> Result<IndexEntry, DecodeError> {
         } else {
             VALUE_SEGMENT_BIT
         };
-        let at = ValueRef {
-            segment: SegmentId::new(varint(&mut bytes, WHAT)? | highest_bit),
-            offset: varint(&mut bytes, WHAT)?,
-            value_len: u32::try_from(varint(&mut bytes, WHAT)?).map_err(|_| DecodeError::Number(WHAT))?,
+        let segment = SegmentId::new(varint(&mut bytes, WHAT)? | highest_bit);
+        let offset = varint(&mut bytes, WHAT)?;
+        let mut length = || u32::try_from(varint(&mut bytes, WHAT)?).map_err(|_| DecodeError::Number(WHAT));
+        let stored_len = length()?;
+        let original_len = if format & COMPRESSED == 0 {
+            stored_len
+        } else {
+            length()?
         };
+        if original_len < stored_len {
+            return Err(DecodeError::Number(WHAT));
+        }
         expect_len("rest of an entry", bytes.len(), 0)?;
-        ValueLocation::At(at)
+        ValueLocation::At(ValueRef {
+            segment,
+            offset,
+            stored_len,
+            original_len,
+        })
     } else {
         ValueLocation::Inline(Bytes::copy_from_slice(bytes))
     };
@@ -240,6 +260,14 @@ pub(super) fn system_key(key: &[u8]) -> Vec<u8> {
     [PREFIX_SYSTEM, key].concat()
 }
 
+/// Fields of the state that were added after 0.4. Older releases skip them, and so get far enough to report
+/// that the feature level is too high. Their numbers must not occur in [`HistoryState`].
+#[derive(Message)]
+struct StateAdditions {
+    #[prost(uint64, tag = "100")]
+    saved_bytes: u64,
+}
+
 pub(super) fn encode_state(state: &AppliedState) -> Vec<u8> {
     let mut out = Vec::with_capacity(STATE_BYTES);
     out.put_u8(STATE_VERSION);
@@ -251,8 +279,12 @@ pub(super) fn encode_state(state: &AppliedState) -> Vec<u8> {
     out.put_u64_le(state.live_bytes);
     out.put_u64_le(state.next_value_segment);
     out.put_u32_le(state.feature_level);
-    out.put_u32_le(state.history.encoded_len() as u32);
+    let additions = StateAdditions {
+        saved_bytes: state.saved_bytes,
+    };
+    out.put_u32_le((state.history.encoded_len() + additions.encoded_len()) as u32);
     out.extend(state.history.encode_to_vec());
+    additions.encode(&mut out).expect("a vector grows");
     out
 }
 
@@ -289,7 +321,9 @@ pub(super) fn decode_state(
         out.feature_level = bytes.get_u32_le();
         let len = bytes.get_u32_le();
         expect_len("history state", bytes.len(), len as usize)?;
-        out.history = HistoryState::decode(bytes).map_err(|_| DecodeError::Number("history state"))?;
+        let invalid = |_| DecodeError::Number("history state");
+        out.history = HistoryState::decode(bytes).map_err(invalid)?;
+        out.saved_bytes = StateAdditions::decode(bytes).map_err(invalid)?.saved_bytes;
     }
     if let Some(mut bytes) = membership {
         if bytes.len() < 1 + LOG_ID_BYTES {

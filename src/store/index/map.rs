@@ -98,6 +98,22 @@ impl IndexView for Image {
         Ok(())
     }
 
+    /// Fails after the first key at every third revision, so that tests also continue a scan on a thread.
+    fn scan_nonblocking(
+        &self,
+        range: &ScanRange,
+        visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
+    ) -> Result<(), IndexError> {
+        if !self.state.revision.is_multiple_of(3) {
+            return self.scan(range, visit);
+        }
+        self.scan(range, &mut |key, entry| {
+            let _ = visit(key, entry);
+            ControlFlow::Break(())
+        })?;
+        Err(IndexError::WouldBlock)
+    }
+
     fn system_row(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError> {
         Ok(self.system.get(key).cloned())
     }
@@ -242,6 +258,10 @@ impl Index for MapIndex {
 
     fn view(&self) -> Result<Box<dyn IndexView + '_>, IndexError> {
         Ok(Box::new(self.lock().current.clone()))
+    }
+
+    fn view_nonblocking(&self) -> Result<Box<dyn IndexView + '_>, IndexError> {
+        self.view()
     }
 
     fn flush(&self) -> Result<Option<LogId>, IndexError> {

@@ -29,7 +29,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use nezha_api::codec::field_len;
 use nezha_api::etcd::KeyValue;
-use nezha_vlog::{LogId, SegmentId, ValueRef, record_len};
+use nezha_vlog::{LogId, NONBLOCKING_BYTES_MAX, SegmentId, ValueRef, record_len, verify_record};
 use prost::Message;
 
 use super::index::feature_level::UnsupportedLevel;
@@ -44,7 +44,7 @@ pub(crate) use nonblocking::MemoryOnly;
 pub(crate) use packed_list::unpack_number;
 pub use packed_list::{Pack, PackedList};
 pub(crate) use rocks::STAGED_FILE;
-pub use rocks::{RocksIndex, RocksOptions, block_cache};
+pub use rocks::{RocksIndex, RocksOptions, block_cache, memory_only_reads};
 
 /// Maximum key size in bytes.
 pub const KEY_BYTES_MAX: u64 = 8 << 10;
@@ -63,7 +63,7 @@ pub type RowVisitor<'a> = dyn FnMut(&[u8], &[u8]) -> ControlFlow<()> + 'a;
 pub enum ValueLocation {
     /// In a record of a log segment or of a value segment.
     At(ValueRef),
-    /// Inline in the index entry (values up to `inline_value_max`).
+    /// Inline in the index entry (values up to `inline_value_max`, unless they are compressed).
     Inline(Bytes),
 }
 
@@ -85,18 +85,40 @@ pub struct IndexEntry {
 }
 
 impl IndexEntry {
-    /// Returns the length of the value in bytes.
-    pub fn value_len(&self) -> usize {
+    /// Returns the length of the value as clients see it, in bytes.
+    pub fn original_len(&self) -> usize {
         match &self.location {
-            ValueLocation::At(at) => at.value_len as usize,
+            ValueLocation::At(at) => at.original_len as usize,
             ValueLocation::Inline(value) => value.len(),
         }
     }
 
-    /// Returns the length of the value record in bytes, headers included. Inline values count the same, so
-    /// that the result does not depend on `inline_value_max`.
+    /// Returns the length of the value on disk, in bytes.
+    pub fn stored_len(&self) -> usize {
+        match &self.location {
+            ValueLocation::At(at) => at.stored_len as usize,
+            ValueLocation::Inline(value) => value.len(),
+        }
+    }
+
+    /// Returns the stored length of the value record in bytes, headers included. Inline values count the
+    /// same, so that the result does not depend on `inline_value_max`.
     pub fn record_len(&self, key: &[u8]) -> u64 {
-        record_len(key.len(), self.value_len())
+        record_len(key.len(), self.stored_len())
+    }
+
+    /// Whether decompressing the value would take too long for an async worker.
+    pub(crate) fn is_slow_to_decompress(&self) -> bool {
+        let is_compressed = matches!(self.location, ValueLocation::At(at) if at.is_compressed());
+        is_compressed && self.original_len() > NONBLOCKING_BYTES_MAX
+    }
+
+    /// Whether `record` is an intact copy of the record that this entry of `key` points to.
+    pub fn is_record(&self, key: &[u8], record: &Bytes) -> bool {
+        match self.location {
+            ValueLocation::At(at) => verify_record(record, at, key, self.log_index).is_ok(),
+            ValueLocation::Inline(_) => false,
+        }
     }
 
     /// Returns the segment that contains the value; `None` if it is inline.
@@ -132,7 +154,8 @@ impl IndexEntry {
             mod_revision: self.mod_revision,
             version: self.version,
             lease: self.lease,
-            value_len: self.value_len(),
+            original_len: self.original_len(),
+            stored_len: self.stored_len(),
             segment: self.segment(),
         }
     }
@@ -149,8 +172,10 @@ pub struct IndexEntryMeta {
     pub version: u64,
     /// As in [`IndexEntry`].
     pub lease: i64,
-    /// Length of the value in bytes.
-    pub value_len: usize,
+    /// As in [`IndexEntry`].
+    pub original_len: usize,
+    /// As in [`IndexEntry`].
+    pub stored_len: usize,
     /// The segment that contains the value; `None` if it is inline.
     pub segment: Option<SegmentId>,
 }
@@ -174,9 +199,11 @@ pub struct AppliedState {
     pub max_node_id: u64,
     /// Number of live keys.
     pub keys: u64,
-    /// Sum of the record lengths of all live keys in bytes, inline values included. It is the same on every
-    /// replica.
+    /// Sum of the stored record lengths of all live keys in bytes, inline values included. It is the same on
+    /// every replica.
     pub live_bytes: u64,
+    /// How much larger `live_bytes` would be without compression.
+    pub saved_bytes: u64,
     /// Id of the next value segment. Ids are never reused.
     pub next_value_segment: u64,
     /// Feature level of the cluster: the leader proposes no entries that need a higher one. It never
@@ -197,6 +224,7 @@ impl Default for AppliedState {
             max_node_id: 0,
             keys: 0,
             live_bytes: 0,
+            saved_bytes: 0,
             next_value_segment: FIRST_VALUE_SEGMENT,
             feature_level: feature_level::FIRST,
             history: HistoryState::default(),
@@ -205,6 +233,11 @@ impl Default for AppliedState {
 }
 
 impl AppliedState {
+    /// Returns the size of the data as clients wrote it: `live_bytes` before compression.
+    pub fn original_bytes(&self) -> u64 {
+        self.live_bytes + self.saved_bytes
+    }
+
     /// Returns the oldest revision that can be read; 0 if no revision was ever compacted.
     pub fn compacted(&self) -> u64 {
         if self.history.is_on() {
@@ -415,7 +448,7 @@ pub enum IndexError {
     },
 }
 
-/// A consistent state of an index. Blocking: every method except `state`.
+/// A consistent state of an index. Blocking: every method except `state` and `scan_nonblocking`.
 pub trait IndexView: Send + Sync {
     /// Returns the applied state of the view.
     fn state(&self) -> &AppliedState;
@@ -425,6 +458,14 @@ pub trait IndexView: Send + Sync {
 
     /// Visits the keys of `range` with their entries, until `visit` breaks.
     fn scan(
+        &self,
+        range: &ScanRange,
+        visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
+    ) -> Result<(), IndexError>;
+
+    /// Like [`scan`](Self::scan), but fails with `WouldBlock` at the first key that is not in memory or that
+    /// follows many deleted ones. The keys visited until then are valid.
+    fn scan_nonblocking(
         &self,
         range: &ScanRange,
         visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
@@ -461,9 +502,9 @@ pub trait IndexView: Send + Sync {
 
 /// An index engine.
 ///
-/// Blocking: every call except `try_get`, `try_get_at_revision`, `nonblocking`, `state`, `revision`,
-/// `live_bytes`, `history_value_bytes`, `flushed` and `flushed_live_bytes` may read or write files. Calls of
-/// `commit` must not run concurrently; all other methods may be called from any thread.
+/// Blocking: every call except `try_get`, `try_get_at_revision`, `view_nonblocking`, `nonblocking`, `state`,
+/// `revision`, `live_bytes`, `history_value_bytes`, `flushed` and `flushed_live_bytes` may read or write
+/// files. Calls of `commit` must not run concurrently; all other methods may be called from any thread.
 pub trait Index: Send + Sync {
     /// Returns the entry of `key`.
     ///
@@ -558,6 +599,12 @@ pub trait Index: Send + Sync {
 
     /// Returns a consistent state, which later commits do not change.
     fn view(&self) -> Result<Box<dyn IndexView + '_>, IndexError>;
+
+    /// Like [`Index::view`], but fails with `WouldBlock` if the applied state is not in memory. Like the
+    /// calls of [`NonBlockingIndex`], it may wait for a lock of the engine.
+    fn view_nonblocking(&self) -> Result<Box<dyn IndexView + '_>, IndexError> {
+        Err(IndexError::WouldBlock)
+    }
 
     /// Visits a consistent state of the index: `ScanItem::Applied` first, then rows until `visit` breaks or
     /// the range ends.

@@ -96,7 +96,8 @@ impl LogGen {
             value_ref: ValueRef {
                 segment,
                 offset: self.next * 1000,
-                value_len,
+                stored_len: value_len,
+                original_len: value_len,
             },
             inline: inline.then(|| value.into()),
         };
@@ -153,7 +154,7 @@ fn assert_exact_counts(content: &Content) {
     let mut live = BTreeMap::new();
     for (key, entry) in &content.rows {
         if let ValueLocation::At(at) = &entry.location {
-            *live.entry(at.segment).or_insert(0) += record_len(key.len(), at.value_len as usize);
+            *live.entry(at.segment).or_insert(0) += record_len(key.len(), at.stored_len as usize);
         }
     }
     assert_eq!(content.live, live);
@@ -173,7 +174,7 @@ impl Model {
     /// their values.
     fn run(&mut self, log: &mut LogGen) -> Vec<WriteResult> {
         let write = |(record, required): (RecordRef, _)| {
-            let value = vec![0; record.value_ref.value_len as usize].into();
+            let value = vec![0; record.value_ref.original_len as usize].into();
             self.write(record.key, (!record.is_delete).then_some(value), required)
         };
         log.writes.drain(..).map(write).collect()
@@ -183,7 +184,7 @@ impl Model {
         let rows = content.rows.iter().map(|(key, entry)| {
             (
                 key.clone(),
-                ModelRow::of(entry, vec![0; entry.value_len()].into()),
+                ModelRow::of(entry, vec![0; entry.original_len()].into()),
             )
         });
         assert!(rows.eq(self.rows.clone()));
@@ -378,7 +379,8 @@ fn both_engines_scan_equally() {
                 value_ref: ValueRef {
                     segment: SegmentId::new(1),
                     offset: at as u64,
-                    value_len: 7,
+                    stored_len: 7,
+                    original_len: 7,
                 },
                 inline: None,
             }],

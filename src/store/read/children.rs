@@ -54,7 +54,7 @@ pub fn list_children(
             }
             if let Some(child) = page.children.last_mut().filter(|_| request.sizes) {
                 child.keys += 1;
-                child.bytes += (key.len() + entry.value_len()) as u64;
+                child.bytes += (key.len() + entry.original_len()) as u64;
             } else if steps == SEEK_COST {
                 seek_past = Some(key.slice(..child_len));
                 return ControlFlow::Break(());

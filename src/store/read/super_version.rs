@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use nezha_gc::plan::KeyRange;
 use nezha_gc::{ValueSegment, ValueSegments};
-use nezha_vlog::{Log, SegmentBytes, SegmentId, encode_record};
+use nezha_vlog::{Log, SegmentBytes, SegmentId, StoredValue, format};
 use parking_lot::Mutex;
 use rustix::io::Errno;
 
@@ -91,13 +91,38 @@ impl SuperVersion {
     ///
     /// Errors: as [`SuperVersion::read_local`], if no other member returns the record either. Blocking.
     pub fn read(&self, entry: &IndexEntry, key: &[u8]) -> Result<Bytes, StoreError> {
-        self.count_as_get(|| {
-            self.read_local(entry, key).or_else(|error| {
+        let stored = self.count_as_get(|| {
+            self.read_stored(entry, key).or_else(|error| {
                 let record = self.read_remote(key, error, |read| {
                     read(vec![(Bytes::copy_from_slice(key), entry.clone())]).pop()?
                 })?;
-                Ok(record.slice(record.len() - entry.value_len()..))
+                Ok::<_, StoreError>(StoredValue::of_verified(&record))
             })
+        })?;
+        self.original(entry, stored)
+    }
+
+    /// Returns the value that a client wrote, given the `stored` value of `entry`. Every read for a client
+    /// ends here.
+    ///
+    /// Errors: `Corruption` if it cannot be decompressed. Its checksum was right, so the other members have
+    /// the same bytes, and asking them would not help.
+    pub fn original(&self, entry: &IndexEntry, stored: StoredValue) -> Result<Bytes, StoreError> {
+        stored.into_original().map_err(|reason| {
+            let ValueLocation::At(at) = entry.location else {
+                unreachable!("an inline value is not compressed")
+            };
+            let file = match self.values.get(at.segment) {
+                Some(segment) => segment.path().to_path_buf(),
+                None => format::segment_path(&self.log_dir, at.segment),
+            };
+            let error = StoreError::Corruption {
+                file,
+                offset: at.offset,
+                reason: reason.to_string(),
+            };
+            self.marks.record(Some(at.segment), &error);
+            error
         })
     }
 
@@ -137,8 +162,21 @@ impl SuperVersion {
     /// Errors: `Corruption` with file and offset if the record is corrupt or belongs to another key or write.
     /// Blocking: at most one pread.
     pub fn read_local(&self, entry: &IndexEntry, key: &[u8]) -> Result<Bytes, StoreError> {
+        self.original(entry, self.read_stored(entry, key)?)
+    }
+
+    /// Returns the record of `key` for repairing a copy of it, also if the value is inline or only the entry
+    /// cache has it intact. It is not decompressed, because another member may ask for many records at once.
+    ///
+    /// Errors and blocking: as [`SuperVersion::read_local`].
+    pub(crate) fn record_for_repair(&self, entry: &IndexEntry, key: &[u8]) -> Result<Bytes, StoreError> {
+        Ok(self.read_stored(entry, key)?.to_record(entry.log_index, key))
+    }
+
+    /// Like [`SuperVersion::read_local`], without decompressing.
+    fn read_stored(&self, entry: &IndexEntry, key: &[u8]) -> Result<StoredValue, StoreError> {
         let at = match &entry.location {
-            ValueLocation::Inline(value) => return Ok(value.clone()),
+            ValueLocation::Inline(value) => return Ok(StoredValue::uncompressed(value.clone())),
             ValueLocation::At(at) => *at,
         };
         let log_index = entry.log_index;
@@ -170,13 +208,16 @@ impl SuperVersion {
         record.map(Some)
     }
 
-    /// Like [`SuperVersion::read`], but never blocks: `None` if the value is not in memory or is corrupt, or
-    /// if its file is not open.
+    /// Like [`SuperVersion::read`], but never blocks: `None` if the value is not in memory or is corrupt, if
+    /// its file is not open, or if it would take long to decompress.
     pub fn try_read(&self, entry: &IndexEntry, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let at = match &entry.location {
             ValueLocation::Inline(value) => return Ok(Some(value.clone())),
             ValueLocation::At(at) => *at,
         };
+        if entry.is_slow_to_decompress() {
+            return Ok(None);
+        }
         let log_index = entry.log_index;
         let read = if at.segment.is_log() {
             self.log_result(self.log.try_read_value(at, key, log_index))
@@ -185,7 +226,7 @@ impl SuperVersion {
         };
         match read.map_err(unreadable_as_corruption) {
             Err(StoreError::Corruption { .. }) => Ok(None),
-            read => read,
+            read => Ok(read?.and_then(|stored| stored.into_original().ok())),
         }
     }
 
@@ -251,11 +292,7 @@ impl SuperVersion {
         let Some(entry) = found.filter(|_| !self.marks.is_minority()) else {
             return Ok(None);
         };
-        Ok(Some(encode_record(
-            log_index,
-            key,
-            &self.read_local(&entry, key)?,
-        )))
+        self.record_for_repair(&entry, key).map(Some)
     }
 
     /// Opens a segment that the index refers to, for reading; `None` if it cannot be opened.
@@ -264,6 +301,15 @@ impl SuperVersion {
             self.log.segment_bytes(segment).ok()
         } else {
             self.values.segment_bytes(segment).ok()
+        }
+    }
+
+    /// Like [`SuperVersion::segment_reader`], but never blocks: `None` if the file is not open.
+    pub(crate) fn try_segment_reader(&self, segment: SegmentId) -> Option<SegmentBytes> {
+        if segment.is_log() {
+            self.log.try_segment_bytes(segment)
+        } else {
+            self.values.get(segment)?.try_bytes()
         }
     }
 

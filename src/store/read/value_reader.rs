@@ -10,10 +10,16 @@
 //! The reader holds the index entries of up to [`BATCHES_AHEAD`] + 2 batches, but the records of only one. A
 //! batch is limited to [`BATCH_ROWS`] rows and [`BATCH_BYTES`] of records and keys, and the gaps between its
 //! records add at most half of that. A larger record is prefetched into the page cache, and read only when it
-//! is popped. Rows share the buffer of the read that returned them.
+//! is popped. Rows share the buffer of the read that returned them. These limits count stored bytes, because
+//! a value is decompressed only when it is popped.
+//!
+//! A short scan whose values are all in memory needs none of this, and uses [`ValueReader::try_read_all`].
 //!
 //! The prototype of the paper "Nezha" (ICDE 2026) also scans its sorted file in sequence. The parallel
 //! prefetching of unsorted values comes from WiscKey (FAST 2016).
+
+mod cached;
+mod read_plan;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -21,11 +27,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use nezha_vlog::{SegmentBytes, SegmentId, verify_record};
+use nezha_vlog::{SegmentBytes, SegmentId, StoredValue};
 
 use super::super_version::{REMOTE_RECORDS_MAX, ReadRemote, SuperVersion};
 use crate::error::StoreError;
 use crate::index::{IndexEntry, ValueLocation};
+use read_plan::{CoalescedRead, ReadPlan, record_span};
+
+pub(crate) use cached::{SHORT_BYTES_MAX, SHORT_ROWS_MAX};
 
 /// Maximum bytes of records and keys in a batch.
 const BATCH_BYTES: u64 = 256 << 10;
@@ -34,8 +43,6 @@ const BATCH_ROWS: usize = 1024;
 /// Batches to prefetch before the reader waits for the first of them. A record above [`BATCH_BYTES`] counts
 /// as several batches.
 const BATCHES_AHEAD: usize = 16;
-/// Longest gap between two records that are read together, in bytes.
-const GAP_BYTES: u64 = 4 << 10;
 /// Bytes of nearly adjacent records after which the reader expects more of them.
 const SEQUENTIAL_BYTES_MIN: u64 = 4 << 20;
 
@@ -80,7 +87,7 @@ enum ReadKind {
     Local,
 }
 
-/// A row with its verified value.
+/// A row with its verified record.
 #[derive(Debug, Clone)]
 pub struct ValueRow {
     /// The key that was pushed to the [`ValueReader`].
@@ -92,11 +99,11 @@ pub struct ValueRow {
 }
 
 impl ValueRow {
-    /// Returns the value. It shares the memory of the record.
-    pub fn value(&self) -> Bytes {
+    /// Returns the value as it is stored. It shares the memory of the record.
+    fn stored_value(&self) -> StoredValue {
         match (&self.entry.location, &self.record) {
-            (ValueLocation::Inline(value), _) => value.clone(),
-            (ValueLocation::At(at), Some(record)) => record.slice(record.len() - at.value_len as usize..),
+            (ValueLocation::Inline(value), _) => StoredValue::uncompressed(value.clone()),
+            (ValueLocation::At(_), Some(record)) => StoredValue::of_verified(record),
             (ValueLocation::At(at), None) => unreachable!("the record at {at:?} was read"),
         }
     }
@@ -160,7 +167,19 @@ impl ValueReader {
         self.draining = true;
     }
 
-    /// Returns the next row with its verified value; `None` until more rows are pushed or submitted.
+    /// Like [`ValueReader::pop`], and also returns the value as its client wrote it.
+    ///
+    /// Errors: also `Corruption` if the value cannot be decompressed.
+    pub fn pop_value(&mut self) -> Result<Option<(ValueRow, Bytes)>, StoreError> {
+        let Some(row) = self.pop()? else {
+            return Ok(None);
+        };
+        let value = self.super_version.original(&row.entry, row.stored_value())?;
+        Ok(Some((row, value)))
+    }
+
+    /// Returns the next row with its verified record, for copying it; `None` until more rows are pushed or
+    /// submitted.
     ///
     /// Errors: as [`SuperVersion::read`]; the next call continues after the failed row.
     /// Blocking: at most one read, unless the record is corrupt.
@@ -203,12 +222,23 @@ impl ValueReader {
             }
             // Behind other batches, a copy of records that are in memory would only take more memory.
             batch.start(&self.super_version, self.submitted.is_empty());
-            // Sorting does not speed up the read of a single row.
-            if self.kind == ReadKind::Scan && batch.slots.len() > 1 {
-                batch.count_scanned(&self.super_version);
-            }
+            self.count_scanned(batch.slots.len(), &batch.reads);
             self.current_bytes = 0;
             self.submitted.push_back(batch);
+        }
+    }
+
+    /// Adds the records of a scan's batch to the scanned bytes of their segments.
+    fn count_scanned(&self, rows: usize, reads: &[CoalescedRead]) {
+        // Sorting does not speed up the read of a single row.
+        if self.kind != ReadKind::Scan || rows <= 1 {
+            return;
+        }
+        self.super_version.scanned_batches.fetch_add(1, Ordering::Relaxed);
+        let mut scanned_bytes = self.super_version.scanned_bytes.lock();
+        for reads in reads.chunk_by(|a, b| a.segment == b.segment) {
+            let bytes: u64 = reads.iter().map(|read| read.useful).sum();
+            *scanned_bytes.entry(reads[0].segment).or_default() += bytes;
         }
     }
 }
@@ -267,30 +297,11 @@ struct ReadBatch {
     fetched: BTreeMap<usize, Option<Bytes>>,
 }
 
-/// Adjacent records that one read returns.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct CoalescedRead {
-    segment: SegmentId,
-    span: Range<u64>,
-    /// Sum of the record lengths.
-    useful: u64,
-    /// Range in `ReadBatch::order`.
-    slots: Range<usize>,
-    /// Whether it uses the readahead of the kernel.
-    is_sequential: bool,
-}
-
 impl ReadBatch {
     /// Plans the reads.
     fn plan(mut slots: Vec<PendingRow>) -> ReadBatch {
         let first_bytes = slots[0].span().map_or(0, |(_, span)| span.end - span.start);
-        let mut order = Vec::from_iter((0..slots.len()).filter(|&i| slots[i].span().is_some()));
-        let span = |i: usize| slots[i].span().expect("filtered above");
-        order.sort_by_key(|&i| {
-            let (segment, span) = span(i);
-            (segment, span.start)
-        });
-        let reads = coalesce(order.iter().map(|&i| span(i)));
+        let ReadPlan { order, reads } = ReadPlan::new(slots.iter().map(PendingRow::span));
         for (number, read) in reads.iter().enumerate() {
             for &i in &order[read.slots.clone()] {
                 slots[i].source = RecordSource::Coalesced(number);
@@ -332,28 +343,13 @@ impl ReadBatch {
         }
     }
 
-    /// Adds the records to the scanned bytes of their segments.
-    fn count_scanned(&self, super_version: &SuperVersion) {
-        super_version.scanned_batches.fetch_add(1, Ordering::Relaxed);
-        for reads in self.reads.chunk_by(|a, b| a.segment == b.segment) {
-            let bytes: u64 = reads.iter().map(|read| read.useful).sum();
-            *super_version
-                .scanned_bytes
-                .lock()
-                .entry(reads[0].segment)
-                .or_default() += bytes;
-        }
-    }
-
     /// Assigns the bytes of a coalesced read to its rows.
     fn set_read(&mut self, number: usize, bytes: &Bytes) {
         let read = &self.reads[number];
         for at in read.slots.clone() {
             // No row is popped before its read is executed.
             let slot = &mut self.slots[self.order[at] - self.popped];
-            let (_, span) = slot.span().expect("the row has a coalesced read");
-            let start = (span.start - read.span.start) as usize;
-            slot.source = RecordSource::Read(bytes.slice(start..start + (span.end - span.start) as usize));
+            slot.source = RecordSource::Read(read.record(bytes, &slot.key, &slot.entry));
         }
     }
 
@@ -383,9 +379,7 @@ impl ReadBatch {
         };
         self.popped += 1;
         let record = match source {
-            RecordSource::Read(record) if verify_record(&record, &key, entry.log_index).is_ok() => {
-                Some(record)
-            }
+            RecordSource::Read(record) if entry.is_record(&key, &record) => Some(record),
             // Inline values, single reads, and corrupt records: this read returns the error with file and
             // offset.
             _ => match super_version.read_record(&entry, &key) {
@@ -432,44 +426,11 @@ impl ReadBatch {
 impl PendingRow {
     /// Returns segment and byte range of the record; `None` if it is inline or read already.
     fn span(&self) -> Option<(SegmentId, Range<u64>)> {
-        match &self.entry.location {
-            ValueLocation::Inline(_) => None,
-            ValueLocation::At(_) if matches!(self.source, RecordSource::Read(_)) => None,
-            ValueLocation::At(at) => {
-                let end = at.offset.saturating_add(self.entry.record_len(&self.key));
-                Some((at.segment, at.offset..end))
-            }
+        match self.source {
+            RecordSource::Read(_) => None,
+            _ => record_span(&self.key, &self.entry),
         }
     }
-}
-
-/// Coalesces sorted byte ranges: merges adjacent ones into one read.
-fn coalesce(spans: impl Iterator<Item = (SegmentId, Range<u64>)>) -> Vec<CoalescedRead> {
-    let mut reads: Vec<CoalescedRead> = Vec::new();
-    for (i, (segment, span)) in spans.enumerate() {
-        let len = span.end - span.start;
-        if let Some(read) = reads.last_mut() {
-            let gap = span.start.checked_sub(read.span.end);
-            let useful = read.useful + len;
-            if read.segment == segment
-                && gap.is_some_and(|gap| gap <= GAP_BYTES)
-                && span.end - read.span.start <= useful + useful / 2
-            {
-                read.span.end = span.end;
-                read.useful = useful;
-                read.slots.end = i + 1;
-                continue;
-            }
-        }
-        reads.push(CoalescedRead {
-            segment,
-            span,
-            useful: len,
-            slots: i..i + 1,
-            is_sequential: false,
-        });
-    }
-    reads
 }
 
 /// Caches the last opened segment.

@@ -6,16 +6,20 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use crc32fast::Hasher;
 use nezha_api::v1::LogPosition;
 use nezha_vlog::encode_record;
+use prost::Message;
 
-use super::format::{ChangeRecord, FrameWriter, Item, KeyMeta, SystemRecord};
+use super::format::{ChangeRecord, FrameWriter, Item, KeyMeta, StateRecord, SystemRecord};
 use crate::error::StoreError;
 use crate::handles::hasher::{HashOptions, hash_view};
 use crate::history::HistoryReader;
-use crate::index::{AppliedState, IndexEntry, IndexView, SYSTEM_END, ScanRange};
+use crate::index::{
+    AppliedState, IndexEntry, IndexView, SYSTEM_END, ScanRange, ValueLocation, feature_level,
+};
 use crate::read::super_version::SuperVersion;
-use crate::read::value_reader::{NO_VALUE, ValueReader};
+use crate::read::value_reader::{NO_VALUE, ValueReader, ValueRow};
 use crate::system::auth::token_key;
 
 /// Writes a snapshot of the current state of `super_version` to `out`, which should be buffered.
@@ -38,8 +42,10 @@ pub fn export(
 /// Like [`export`], for a backup: reads corrupt records from other members, omits a private key of tokens,
 /// and returns the state hash.
 ///
-/// The state hash is that of [`crate::StoreHasher::hash`] without values, and then the checksum of the
-/// snapshot, which covers the checksum of each value. So values are read only once.
+/// The state hash is that of [`crate::StoreHasher::hash`] without values, followed by a CRC-32 of the
+/// rest: the applied state, and each original value with its log index. So values are read only once. Below
+/// [`feature_level::COMPRESSION`], the snapshot's own checksum takes the place of that CRC, as in the backups
+/// of older releases.
 pub fn export_with_hash(
     super_version: &Arc<SuperVersion>,
     out: impl Write,
@@ -93,7 +99,7 @@ pub fn log_position(state: &AppliedState, cluster_id: u64, time_ms: u64) -> LogP
     }
 }
 
-/// Returns the checksum of the snapshot.
+/// Returns the checksum for the state hash of a backup.
 fn write_view(
     super_version: &SuperVersion,
     view: &dyn IndexView,
@@ -110,9 +116,23 @@ fn write_view(
         frames: FrameWriter::start(out)?,
         values,
         changes: VecDeque::new(),
+        values_checksum: (is_backup && view.state().feature_level >= feature_level::COMPRESSION)
+            .then(|| start_checksum(view.state())),
     };
     exporter.write_all(view, is_backup)?;
-    exporter.frames.finish()
+    let snapshot_checksum = exporter.frames.finish()?;
+    Ok(exporter
+        .values_checksum
+        .map_or(snapshot_checksum, Hasher::finalize))
+}
+
+/// Starts a checksum with the fields of `state` that do not depend on how values are stored.
+fn start_checksum(state: &AppliedState) -> Hasher {
+    let mut state = state.clone();
+    state.history.buckets.clear();
+    let mut checksum = Hasher::new();
+    checksum.update(&StateRecord::from(&state).encode_to_vec());
+    checksum
 }
 
 fn failed(error: impl Into<StoreError>) -> io::Error {
@@ -132,6 +152,8 @@ struct Exporter<W> {
     values: ValueReader,
     /// For each row in `values`, the change that has replaced it; `None` for a current key.
     changes: VecDeque<Option<ChangeRecord>>,
+    /// Checksum of the original values so far; `None` if it is not needed, and nothing is decompressed.
+    values_checksum: Option<Hasher>,
 }
 
 impl<W: Write> Exporter<W> {
@@ -181,14 +203,26 @@ impl<W: Write> Exporter<W> {
         self.write_read_values()
     }
 
+    /// Returns the next row whose value was read, and adds the value to the checksum.
+    fn pop(&mut self) -> Result<Option<ValueRow>, StoreError> {
+        let Some(checksum) = &mut self.values_checksum else {
+            return self.values.pop();
+        };
+        Ok(self.values.pop_value()?.map(|(row, value)| {
+            checksum.update(&row.entry.log_index.to_le_bytes());
+            checksum.update(&value);
+            row
+        }))
+    }
+
     /// Writes the rows whose values were read. Only inline values are encoded; other records are copied.
     fn write_read_values(&mut self) -> io::Result<()> {
-        while let Some(row) = self.values.pop().map_err(failed)? {
+        while let Some(row) = self.pop().map_err(failed)? {
             let change = self.changes.pop_front().flatten();
-            let record = match (&change, &row.record) {
+            let record = match (&change, &row.entry.location) {
                 (Some(ChangeRecord { old: None, .. }), _) => Bytes::new(),
-                (_, Some(record)) => record.clone(),
-                (_, None) => encode_record(row.entry.log_index, &row.key, &row.value()),
+                (_, ValueLocation::At(_)) => row.record.expect("the record was read"),
+                (_, ValueLocation::Inline(value)) => encode_record(row.entry.log_index, &row.key, value),
             };
             let item = change.map_or(Item::Key((&row.entry).into()), Item::Change);
             self.frames.write(&item, &record)?;

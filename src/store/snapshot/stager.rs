@@ -173,8 +173,8 @@ impl SnapshotStager {
         self.write_if_full()
     }
 
-    /// Verifies a record, writes it to a segment unless its value is short, and returns its key and its index
-    /// entry.
+    /// Verifies a record, writes it to a segment unless its value can be inlined, and returns its key and its
+    /// index entry.
     fn write_value(&mut self, meta: KeyMeta, bytes: Bytes) -> Result<(Bytes, IndexEntry), StoreError> {
         let KeyMeta {
             create_revision,
@@ -197,9 +197,10 @@ impl SnapshotStager {
                  {mod_revision}"
             )));
         }
-        let inline = record.value.len() <= self.options.inline_value_max as usize;
+        let stored = record.value.stored_bytes();
+        let inline = record.value.codec().is_none() && stored.len() <= self.options.inline_value_max as usize;
         let location = if inline {
-            ValueLocation::Inline(Bytes::copy_from_slice(&record.value))
+            ValueLocation::Inline(Bytes::copy_from_slice(stored))
         } else {
             ValueLocation::At(self.segment()?.append(&bytes).map_err(|e| self.values_error(e))?)
         };
@@ -213,7 +214,7 @@ impl SnapshotStager {
         };
         // Copy the key: a slice would keep the whole record in memory.
         let key = Bytes::copy_from_slice(&record.key);
-        self.entries_bytes += key.len() + if inline { record.value.len() } else { 0 };
+        self.entries_bytes += key.len() + if inline { stored.len() } else { 0 };
         Ok((key, entry))
     }
 
@@ -252,6 +253,7 @@ impl SnapshotStager {
             installed_at: sent.applied,
             keys: self.state.keys,
             live_bytes: self.state.live_bytes,
+            saved_bytes: self.state.saved_bytes,
             next_value_segment: self.state.next_value_segment,
             ..sent
         };

@@ -40,12 +40,12 @@ fn filled(fs: &CrashFs) -> Fixture {
 }
 
 /// Flips a bit in the value of a key; returns the segment, the file and the offset of its record.
-pub(super) fn flip(fs: &CrashFs, node: &Fixture, key: &[u8]) -> (SegmentId, PathBuf, u64) {
+fn flip(fs: &CrashFs, node: &Fixture, key: &[u8]) -> (SegmentId, PathBuf, u64) {
     flip_at(fs, node, key, 700)
 }
 
 /// Flips a bit in the record of a key, `skip` bytes after its start.
-fn flip_at(fs: &CrashFs, node: &Fixture, key: &[u8], skip: u64) -> (SegmentId, PathBuf, u64) {
+pub(super) fn flip_at(fs: &CrashFs, node: &Fixture, key: &[u8], skip: u64) -> (SegmentId, PathBuf, u64) {
     let super_version = node.store.reader().super_version();
     let ValueLocation::At(at) = super_version.index().get(key).unwrap().unwrap().location else {
         panic!("value is inline")
@@ -344,7 +344,7 @@ fn a_range_read_fetches_its_corrupt_records_in_one_round_trip() {
     });
     reader.submit();
     for n in 0..60 {
-        let value = reader.pop().ok().map(|row| row.unwrap().value());
+        let value = reader.pop_value().ok().map(|row| row.unwrap().1);
         assert_eq!(value, (n != 4).then(|| vec![n; VALUE_BYTES].into()));
     }
     assert_eq!(Vec::from_iter(requests.try_iter()), [20]);

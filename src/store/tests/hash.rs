@@ -26,7 +26,7 @@ use crate::*;
 /// Limits only the duration of a failing test.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn options_at(applied_index: u64) -> HashOptions {
+pub(super) fn options_at(applied_index: u64) -> HashOptions {
     HashOptions {
         range: ScanRange::all(),
         applied_index,

@@ -209,8 +209,8 @@ fn check(replica: &mut Replica, sequence: &Sequence) -> [u8; 32] {
     };
     assert_eq!(&found, expected, "{name}");
     assert_eq!(
-        (state.keys, state.live_bytes),
-        (expected.rows.len() as u64, expected.live_bytes()),
+        (state.keys, state.original_bytes()),
+        (expected.rows.len() as u64, expected.original_bytes()),
         "{name}"
     );
     assert_exact_live_bytes(&super_version);
@@ -254,7 +254,9 @@ fn rows(super_version: &SuperVersion, range: &ScanRange) -> Vec<(Bytes, ModelRow
             assert_eq!(quick, value);
         }
         if let Some(record) = super_version.read_record(&entry, &key).unwrap() {
-            assert_eq!(record, nezha_vlog::encode_record(entry.log_index, &key, &value));
+            let record = nezha_vlog::decode_record(record).unwrap();
+            assert_eq!((record.log_index, &record.key), (entry.log_index, &key));
+            assert_eq!(record.value.into_original().unwrap(), value);
         }
         rows.push((key, ModelRow::of(&entry, value)));
     });

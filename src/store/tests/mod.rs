@@ -1,6 +1,7 @@
 //! Tests of the whole store.
 
 mod assertions;
+mod compression;
 mod corruption;
 pub mod fixture;
 mod hash;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use nezha_vlog::{Command, LogId, record_len};
+use nezha_vlog::{Codec, Command, LogId, record_len};
 use rand::RngExt;
 use rand::rngs::StdRng;
 
@@ -13,11 +13,14 @@ use crate::index::IndexEntry;
 /// Value and log index by key.
 pub(crate) type Rows = BTreeMap<Vec<u8>, (Vec<u8>, u64)>;
 
+/// Start of the values that are stored compressed, so that a value determines its record.
+const COMPRESSED: &[u8] = b"compressed";
+
 /// A put of a value, or a delete.
 pub(crate) struct KeyWrite(pub Vec<u8>, pub Option<Vec<u8>>);
 
 impl KeyWrite {
-    /// Values are small or large, and keys are reused.
+    /// Values are small or large, some are compressed, and keys are reused.
     pub fn random(rng: &mut StdRng, delete_once_in: i32) -> KeyWrite {
         let key = format!("key-{}", rng.random_range(0..30)).into_bytes();
         if rng.random_range(0..delete_once_in) == 0 {
@@ -28,11 +31,18 @@ impl KeyWrite {
             rng.random_range(17..600),
             rng.random_range(1000..3000),
         ];
-        KeyWrite(key, Some(vec![rng.random(); len[rng.random_range(0..3)]]))
+        let value = vec![rng.random(); len[rng.random_range(0..3)]];
+        let prefix = if value.first().is_some_and(|byte| byte % 4 == 0) {
+            COMPRESSED
+        } else {
+            b""
+        };
+        KeyWrite(key, Some([prefix, &value].concat()))
     }
 
     pub fn command(&self) -> Command {
         match &self.1 {
+            Some(value) if value.starts_with(COMPRESSED) => Command::put(&self.0, value).compress(Codec::Lz4),
             Some(value) => Command::put(&self.0, value),
             None => Command::delete(&self.0),
         }
@@ -89,8 +99,8 @@ impl Model {
         }
     }
 
-    /// Returns the sum of the record lengths of all live keys.
-    pub fn live_bytes(&self) -> u64 {
+    /// Returns the sum of the record lengths of all live keys, before compression.
+    pub fn original_bytes(&self) -> u64 {
         let lens = self
             .rows
             .iter()

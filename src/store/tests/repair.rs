@@ -100,7 +100,7 @@ fn filled(fs: &CrashFs, engine: impl Engine + 'static) -> Fixture {
     node
 }
 
-fn snapshot(node: &Fixture) -> Vec<u8> {
+pub(super) fn snapshot(node: &Fixture) -> Vec<u8> {
     let mut bytes = Vec::new();
     export(&node.store.reader().super_version(), &mut bytes, |_| {}).unwrap();
     bytes

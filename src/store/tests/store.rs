@@ -71,7 +71,7 @@ fn new_store_reopens_with_all_writes() {
         .iter()
         .map(|(key, (value, _))| nezha_vlog::record_len(key.len(), value.len()))
         .sum();
-    assert_eq!(node.store.reader().index().state().live_bytes, bytes);
+    assert_eq!(node.store.reader().index().state().original_bytes(), bytes);
     assert!(node.store.disk_usage().disk_bytes().unwrap() > bytes);
     drop(node);
     let (store, writer, _) = Store::open(data(), engine, options()).unwrap();

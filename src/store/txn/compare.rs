@@ -269,7 +269,8 @@ mod tests {
                 mod_revision: 2,
                 version: 1,
                 lease: 0,
-                value_len: 0,
+                original_len: 0,
+                stored_len: 0,
                 segment: None,
             };
             let _ = (0..self.0).all(|_| visit(meta));

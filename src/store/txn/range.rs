@@ -154,7 +154,7 @@ pub fn collect_range(
             pair.1.location = ValueLocation::Inline(Bytes::new());
         }
         if sorts_values && inline(&pair.1).is_none() {
-            memory.add(pair_bytes(&pair) + pair.1.value_len() as u64)?;
+            memory.add(pair_bytes(&pair) + pair.1.original_len() as u64)?;
             pair.1.location = ValueLocation::Inline(value(&pair)?);
         } else {
             memory.add(pair_bytes(&pair))?;

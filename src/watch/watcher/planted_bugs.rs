@@ -51,7 +51,9 @@ impl WatchHub {
             version: old.as_ref().map_or(1, |old| old.version + 1),
             lease: 0,
             log_index: 0,
-            location: ValueLocation::Inline(put.value),
+            location: ValueLocation::Inline(
+                put.value.into_original().expect("this member has compressed it"),
+            ),
         };
         let change = Change {
             revision,

@@ -17,7 +17,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("nezha-watch", "raft store gc vlog support api"),
     (
         "nezha-config",
-        "connection raft store gc backup support transport",
+        "connection raft store gc vlog backup support transport",
     ),
     (
         "nezha-membership",

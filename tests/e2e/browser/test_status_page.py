@@ -3,6 +3,7 @@
 import base64
 import contextlib
 import json
+import os
 import re
 import signal
 import subprocess
@@ -15,7 +16,7 @@ from e2e.browser.chromium import Chromium
 from e2e.support import KVCTL, KVD, background
 
 PASSWORD = "password-of-root"
-VALUE = "secret-value" * 100
+VALUE = b"secret-value" * 100
 HOSTILE = "<img src=x onerror=alert(1)>&#"
 DESKTOP, PHONE = 1280, 360
 
@@ -27,8 +28,8 @@ class Steady(clusters.Nezha):
 
 
 def put(cluster, key, value=VALUE):
-    fields = {"key": key, "value": value}
-    cluster.request(0, "/v3/kv/put", {name: base64.b64encode(text.encode()).decode() for name, text in fields.items()})
+    fields = {"key": key.encode(), "value": value}
+    cluster.request(0, "/v3/kv/put", {name: base64.b64encode(data).decode() for name, data in fields.items()})
     return True
 
 
@@ -65,7 +66,7 @@ class Page:
 
 def check_contents(cluster, page):
     # The default view descends to /registry/, although Kubernetes has one other key.
-    wait_for("a put", lambda: put(cluster, "compact_rev_key", "1"))
+    wait_for("a put", lambda: put(cluster, "compact_rev_key", b"1"))
     for key in ("pods/a", "pods/b", f"{HOSTILE}/inner", "long" * 200):
         wait_for("a put", lambda: put(cluster, f"/registry/{key}"))
     page.browser.open(f"http://{cluster.endpoint(0)}/ui")
@@ -73,7 +74,7 @@ def check_contents(cluster, page):
     page.wait("#clients", r"127\.0\.0\.1")
     for chart in (1, 2, 3):
         value = f"figure:nth-child({chart}) .line0 b"
-        wait_for(f"writes in chart {chart}", lambda: put(cluster, "x", "") and re.search("[1-9]", page.text(value)))
+        wait_for(f"writes in chart {chart}", lambda: put(cluster, "x", b"") and re.search("[1-9]", page.text(value)))
     page.wait("#backups", r"Undo\s+reaches back \d+ (s|min), to revision 1")
     # Regression: a cluster without a backup had the text "none, continuous" and a green mark.
     page.wait("#backups .unknown + .unknown", r"Last backup\s+none, kvctl backup run TARGET starts one")
@@ -97,7 +98,7 @@ def check_contents(cluster, page):
     page.wait("#prefixes", "inner")
     # Each of these values is written once, and far outweighs the padding of all the small puts above.
     for _ in range(16):
-        put(cluster, "large", "v" * (1 << 20))
+        put(cluster, "large", os.urandom(1 << 20))
     page.wait("#writes", r"per byte put\s+[12]\.\d\d\s.*\s1\.0\d log.* padding.* index.* GC")
 
 

@@ -1,6 +1,7 @@
 """A sync of a small group is one write to the device. Needs root; run it with tests/isolate.sh."""
 
 import base64
+import os
 import re
 import urllib.request
 
@@ -20,7 +21,7 @@ def writes_per_sync(member, disk, puts, value_bytes):
 
     syncs_before, writes_before = syncs(), disk.writes.value
     for _ in range(puts):
-        member.request(0, "/v3/kv/put", {"key": "aw==", "value": base64.b64encode(b"v" * value_bytes).decode()})
+        member.request(0, "/v3/kv/put", {"key": "aw==", "value": base64.b64encode(os.urandom(value_bytes)).decode()})
     ratio = (disk.writes.value - writes_before) / (syncs() - syncs_before)
     print(f"{puts} puts of {value_bytes} bytes: {ratio:.2f} writes per sync")
     return ratio

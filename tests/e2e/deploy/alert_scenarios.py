@@ -5,6 +5,7 @@ A scenario is a generator. It yields the members for which the alert must fire, 
 
 import contextlib
 import dataclasses
+import os
 import shutil
 import signal
 import subprocess
@@ -137,8 +138,10 @@ def leadership_transfers(cluster):
 
 @scenario("NezhaCorruptFiles", 3)
 def changed_byte_in_a_value(cluster):
-    value = "a value that becomes corrupt;" * 100
-    cluster.put("key", value)
+    # Random bytes are stored uncompressed, so the search below finds them.
+    value, source = os.urandom(3000), cluster.directory / "value"
+    source.write_bytes(value)
+    cluster.put("key", f"@{source}")
     # Removes the value from the cache of the log.
     cluster.load(24, 1 << 18)
     follower = cluster.leader_first()[1]
@@ -147,10 +150,10 @@ def changed_byte_in_a_value(cluster):
     cluster.kvctl("gc", "pause", nodes=[follower])
     for path in (cluster.data_dir(follower) / "log").iterdir():
         with open(path, "r+b") as file:
-            if (offset := file.read().find(value.encode())) >= 0:
+            if (offset := file.read().find(value)) >= 0:
                 file.seek(offset)
-                file.write(b"A")
-    cluster.kvctl("get", "key", "--consistency=stale", nodes=[follower], check=False)
+                file.write(bytes([value[0] ^ 1]))
+    cluster.kvctl("get", "key", "--consistency=stale", "-wjson", nodes=[follower], check=False)
     yield [follower]
 
 

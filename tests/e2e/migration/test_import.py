@@ -305,10 +305,12 @@ def test_faults(start, etcd):
     with paused_import(etcd, nezha, -signal.SIGKILL, during_copy=kill_leader) as process:
         process.kill()
     for node in set(nezha.nodes) - {leader}:
+        # The purge must include an entry of the next leader, because the old one may have the whole copy.
+        refuses_reads(node)
         wait_for("a purge", lambda: purge(node))
     nezha.execute(leader)
     refuses_reads(leader)
-    assert "installed a snapshot" in (nezha.directory / f"n{leader + 1}.log").read_text()
+    wait_for("a snapshot", lambda: "installed a snapshot" in (nezha.directory / f"n{leader + 1}.log").read_text())
     for node in nezha.nodes:
         nezha.signal(node, signal.SIGKILL)
     for node in nezha.nodes:

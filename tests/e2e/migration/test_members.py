@@ -3,8 +3,10 @@
 The tests of habits also pass with --control.
 """
 
+import base64
 import contextlib
 import json
+import os
 import pathlib
 import re
 import shutil
@@ -316,7 +318,7 @@ def test_unstarted(program):
             return json.loads(first.kvctl("status", "-w", "json").stdout)
 
         for _ in range(8):
-            assert first.call("kv/put", key="Yg==", value="AAAA" * 200_000).get("message") is None
+            assert first.call("kv/put", key="Yg==", value=base64.b64encode(os.urandom(600_000)).decode()).get("message") is None
         first.kvctl("gc", "run").check_returncode()
         wait_for("a purge of the log", lambda: status()["members"][0]["purged_index"] > 0)
         report = status()

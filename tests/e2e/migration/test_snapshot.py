@@ -82,7 +82,7 @@ def test_three_members(start):
     file, leader = nezha.directory / "snapshot.db", nezha.leader()
     follower = (leader + 1) % 3
     nezha.signal(follower, signal.SIGSTOP)
-    put_many(nezha, [str(n) for n in range(2000)], b"v" * 2000)
+    put_many(nezha, [str(n) for n in range(2000)], random.randbytes(2000))
     # The request is waiting when the follower continues.
     with contextlib.closing(Stream(nezha.client_ports[follower], PATH, "{}")) as stream:
         nezha.signal(follower, signal.SIGCONT)
@@ -94,7 +94,7 @@ def test_three_members(start):
     for node in set(nezha.nodes) - {follower}:
         nezha.signal(node, signal.SIGKILL)
     assert save(nezha, file)["totalKey"] >= 2000
-    assert "may lack the latest writes" in (nezha.directory / f"n{follower + 1}.log").read_text()
+    wait_for("the warning", lambda: "may lack the latest writes" in (nezha.directory / f"n{follower + 1}.log").read_text())
     if IS_COMPLETE:
         nezha.signal(follower, signal.SIGKILL)
         nezha.execute(follower)

@@ -7,6 +7,7 @@ mod checksums;
 mod etcd_snapshot;
 mod gateway;
 mod log;
+mod record;
 mod transaction;
 mod value_segment;
 
@@ -21,11 +22,12 @@ pub struct Target {
 }
 
 /// All targets. `run.sh` has the same names.
-pub const TARGETS: [Target; 6] = [
+pub const TARGETS: [Target; 7] = [
     authority::TARGET,
     etcd_snapshot::TARGET,
     gateway::TARGET,
     log::TARGET,
+    record::TARGET,
     transaction::TARGET,
     value_segment::TARGET,
 ];

@@ -9,7 +9,7 @@ use nezha_vlog::format::{INDEX_MAX, SEGMENT_MAGIC, segment_path};
 use nezha_vlog::fs::{CrashFs, Fs};
 use nezha_vlog::inspect::{self, InspectReport, Item};
 use nezha_vlog::{
-    Command, Entry, Error, Log, LogId, Options, Payload, SegmentId, SyncCallback, Vote, Writer,
+    Codec, Command, Entry, Error, Log, LogId, Options, Payload, SegmentId, SyncCallback, Vote, Writer,
 };
 
 use crate::{Target, checksums};
@@ -191,7 +191,8 @@ fn seeds() -> Vec<Vec<u8>> {
     save(log.truncate_after(Some(3), callback()));
     save(log.purge(LogId::new(1, 1, 1), callback()));
     save(append(&[command(2, 4, Command::put(b"k", &[7; SEGMENT_BYTES]))]));
-    save(append(&[entry(2, 5, Payload::Blank)]));
+    let compressed = Command::put(b"z", &[7; 1000]).compress(Codec::Lz4);
+    save(append(&[command(2, 5, compressed)]));
     save(log.truncate_after(Some(3), callback()));
     save(append(&[
         entry(3, 4, Payload::Blank),

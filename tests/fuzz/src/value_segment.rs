@@ -56,7 +56,7 @@ fn read(file: &[u8]) -> Result<(), Error> {
         let value = segments.read_value(at, &record.key, record.log_index);
         assert_eq!(value.expect("the record is valid"), record.value);
         let too_long = ValueRef {
-            value_len: at.value_len + 1,
+            stored_len: at.stored_len + 1,
             ..at
         };
         let value = segments.read_value(too_long, &record.key, record.log_index);

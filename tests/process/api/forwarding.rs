@@ -7,7 +7,7 @@ use nezha_api::etcd::DefragmentResponse;
 use nezha_api::v1::StatusRequest;
 use nezha_api::v1::maintenance_service_client::MaintenanceServiceClient;
 use nezha_client::Dialer;
-use nezha_jepsen::cluster::{Cluster, Conn, Node, SERVING_PATIENCE, block_on, eventually};
+use nezha_jepsen::cluster::{Cluster, Conn, Node, SERVING_PATIENCE, assert_refused, block_on, eventually};
 use prost::Message;
 use prost_reflect::DescriptorPool;
 use rustix::process::Signal;
@@ -41,6 +41,9 @@ fn is_local(path: &str) -> bool {
         "/Get",
         "/Scan",
         "/ListChildren",
+        "/BatchGet",
+        "/BatchWrite",
+        "KvService/DeleteRange",
         "/Range",
         "/RangeStream",
         "/Txn",
@@ -237,5 +240,24 @@ fn calls_for_a_hung_member_block_no_write() {
             }
         })
         .await;
+    });
+}
+
+/// Regression: a member's name in `nezha-to` counted as no id, so the call ran on the wrong member.
+#[test]
+fn a_malformed_addressee_is_refused() {
+    let cluster = Cluster::serving_steadily(1);
+    block_on(async {
+        let conn = cluster.nodes[0].conn();
+        for (name, id) in [("nezha-to", "n2"), ("nezha-to", ""), ("nezha-cluster-id", "3fa9")] {
+            let mut request = Request::new(nezha_api::v1::GcPauseRequest {});
+            request.metadata_mut().insert(name, id.parse().unwrap());
+            let paused = MaintenanceServiceClient::new(conn.channel())
+                .gc_pause(request)
+                .await;
+            let error = assert_refused(paused, Code::InvalidArgument, "INVALID_REQUEST");
+            assert_eq!(error.violations[0].0, name);
+        }
+        assert!(!conn.gc_status().await.unwrap().paused);
     });
 }

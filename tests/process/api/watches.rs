@@ -20,6 +20,8 @@ use nezha_jepsen::cluster::{Cluster, Conn, Network, SERVING_PATIENCE, block_on, 
 use tokio::task::JoinHandle;
 use tonic::{Code, Request, Status, Streaming};
 
+use crate::harness::random::value_of;
+
 /// A stream with one watch, whose client has closed its side.
 pub struct WatchStream(Streaming<WatchResponse>);
 
@@ -107,7 +109,7 @@ fn a_watch_on_a_follower_starts_after_the_writes_that_it_has_forwarded() {
     block_on(async {
         let follower = cluster.nodes[(cluster.leader().await + 1) % 3].conn();
         for _ in 0..100 {
-            follower.put("k", vec![0; 100_000]).await.unwrap();
+            follower.put("k", value_of(1, b"k", 100_000)).await.unwrap();
             let mut watch = WatchStream::plain(&follower).await;
             follower.put("k", "after").await.unwrap();
             assert!(watch.next_value().await == "after");
@@ -131,7 +133,7 @@ fn watches_that_are_not_read_need_little_memory_and_lose_no_event() {
         }
         let before = cluster.nodes[0].process().resident_bytes().unwrap();
         for number in 0..PUTS {
-            conn.put("k", vec![number; VALUE_BYTES]).await.unwrap();
+            conn.put("k", value_of(1, &[number], VALUE_BYTES)).await.unwrap();
         }
         // Queues of events would need 900 MiB.
         let grown = cluster.nodes[0]
@@ -143,7 +145,22 @@ fn watches_that_are_not_read_need_little_memory_and_lose_no_event() {
         conn.gc_run().await.unwrap();
         for watch in &mut watches[..2] {
             for number in 0..PUTS {
-                assert!(watch.next_value().await == vec![number; VALUE_BYTES]);
+                let mut response = watch.next().await;
+                // The member resets a stalled response whose value GC has moved, and the client resumes.
+                if response
+                    .as_ref()
+                    .is_err_and(|status| status.code() == Code::Unavailable)
+                {
+                    let create = WatchCreateRequest {
+                        // An empty store is at revision 1.
+                        start_revision: i64::from(number) + 2,
+                        ..WatchCreateRequest::default()
+                    };
+                    *watch = WatchStream::open(&conn, create, false).await.unwrap();
+                    response = watch.next().await;
+                }
+                let value = response.unwrap().events.remove(0).kv.unwrap().value;
+                assert!(value == value_of(1, &[number], VALUE_BYTES));
             }
         }
         cluster.stop_all();

@@ -188,9 +188,28 @@ impl Generator<'_> {
         }
     }
 
+    fn batch_write(&mut self, revision: u64) -> Value {
+        let precondition = json!({"mod_revision": revision});
+        let count = pick(self.rng, &[1, 2, 3]);
+        let operations = Vec::from_iter((0..count).map(|_| {
+            let kind = pick(self.rng, &["put", "delete", "check"]);
+            let ((key, _), is_conditional) = if kind == "check" {
+                (self.keys(&[READ], false), true)
+            } else {
+                self.written_keys(false)
+            };
+            let mut operation = json!({"key": key, "precondition": is_conditional.then_some(&precondition)});
+            if kind == "put" {
+                operation["lease"] = self.lease_of_put().into();
+            }
+            json!({kind: operation})
+        }));
+        json!({"operations": operations})
+    }
+
     /// Draws a method and its request. All keys were written at `revision`.
     fn request(&mut self, revision: u64) -> (Text, Value) {
-        match self.rng.random_range(0..17) {
+        match self.rng.random_range(0..20) {
             0 => (pick(self.rng, &["KV/Range", "TxnService/Range"]), self.range()),
             1 => (pick(self.rng, &["KV/Put", "kv/put"]), self.put()),
             2 => ("KV/DeleteRange", self.delete()),
@@ -217,6 +236,11 @@ impl Generator<'_> {
             }
             8 => ("KvService/Scan", self.scan()),
             9..=11 => self.point_operation(revision),
+            12 => {
+                let keys = [(); 2].map(|()| self.keys(&[READ], false).0);
+                ("KvService/BatchGet", json!({"keys": keys}))
+            }
+            13 | 14 => ("KvService/BatchWrite", self.batch_write(revision)),
             _ => (pick(self.rng, &["KV/Txn", "kv/txn"]), self.txn(1)),
         }
     }
@@ -295,6 +319,7 @@ async fn run_round(root: &Session, user: &Session, model: &Model, rng: &mut StdR
             OK => drawn.is_allowed,
             DENIED => !drawn.is_allowed,
             "duplicate key given in txn request" | "mvcc: watcher range is empty" => true,
+            "request_put: two operations write the same key" => true,
             _ => drawn.has_empty_key && reply.as_ref().is_err_and(|e| e.code() == Code::InvalidArgument),
         };
         if !is_expected {

@@ -232,12 +232,12 @@ fn a_new_member_refuses_the_calls_of_root_until_it_has_the_users() {
 fn nested_reads_do_not_reach_the_log() {
     scenario(Cluster::new(1), async |cluster, root, alice| {
         root.put("a/key", 0).await;
-        let before = cluster.status(0).await.applied_index;
+        let before = cluster.status(0).await.last_log_index;
         let nested = json!({"success": [{"request_range": {"key": "<a/key>"}}]});
         let response = alice
             .ok("KV/Txn", json!({"success": [{"request_txn": nested}]}))
             .await;
         assert!(response["responses"][0].to_string().contains("kvs"), "{response}");
-        assert_eq!(cluster.status(0).await.applied_index, before);
+        assert_eq!(cluster.status(0).await.last_log_index, before);
     });
 }

@@ -108,7 +108,7 @@ impl Draw {
     /// An overwrite keeps the value, so that its outcome does not matter after a kill.
     fn value(&self, number: u64) -> Vec<u8> {
         let len = random::rng(self.seed, number + 1).random_range(self.value_bytes.clone());
-        vec![number as u8; len]
+        random::value_of(self.seed, format!("value {number}").as_bytes(), len)
     }
 
     /// Returns the number of puts in one request of about 1 MiB at most.
@@ -436,7 +436,8 @@ fn the_status_says_how_much_space_a_job_lacks() {
         conn.gc_pause().await.unwrap();
         // Two segments of 31 MiB, and a quarter of each is garbage.
         for number in 0..64 {
-            conn.put_surely(number.to_string(), vec![0; 1 << 20]).await;
+            conn.put_surely(number.to_string(), random::value_of(number, b"", 1 << 20))
+                .await;
         }
         for number in (0..64).step_by(4) {
             conn.delete(number.to_string()).await.unwrap();

@@ -143,7 +143,7 @@ fn nodes_with_different_gc_settings_stay_equal() {
 fn one_lags(name: &str, default_seed: u64, bound: &str, by_snapshot: bool) {
     let seed = random::seed(name, default_seed);
     let mut cluster = with_small_segments(
-        Cluster::new(3),
+        Cluster::new(3).steady(),
         &[SHORT_HISTORY, "--lagging-log-bytes-max", bound],
     );
     cluster.start_all();
@@ -246,7 +246,7 @@ fn new_keys_are_sorted_only_after_a_scan_or_on_request() {
         let conn = cluster.nodes[0].conn();
         let load = async |numbers: std::ops::Range<u64>| {
             for n in numbers {
-                conn.put_surely(&format!("{}/{n}", n % 10), vec![7u8; 16 << 10])
+                conn.put_surely(&format!("{}/{n}", n % 10), random::value_of(n, b"", 16 << 10))
                     .await;
             }
         };
@@ -287,7 +287,7 @@ fn all_members_sort_a_store_beyond_their_memory_without_a_scan() {
         for batch in 0.. {
             assert!(batch < 1000, "no background job has started");
             for n in 0..64 {
-                conn.put_surely(&format!("{n}/{batch}"), vec![7u8; 15 << 10])
+                conn.put_surely(&format!("{n}/{batch}"), random::value_of(n, b"", 15 << 10))
                     .await;
             }
             let status = conn.gc_status().await.unwrap();

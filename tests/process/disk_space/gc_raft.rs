@@ -180,7 +180,11 @@ fn followers_catch_up_during_gc() {
         let installed = logged(&cluster, away, INSTALLED);
         cluster.nodes[away].kill();
         churn.wait_acknowledged(900, SERVING_PATIENCE).await;
+        // A slow start must not take the lag beyond the bound.
+        churn.stop().await;
         cluster.nodes[away].start();
+        cluster.status(away).await;
+        let churn = ledger.start(&cluster.nodes, 8, |_| 9_000);
         wait_for_all_of(&cluster, away, leader).await;
         assert_eq!(
             logged(&cluster, away, INSTALLED),

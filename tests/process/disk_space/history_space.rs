@@ -26,7 +26,7 @@ async fn overwrite(conn: &Conn, seed: u64, keys: u64, continues: impl Fn(u64) ->
     let write = async |writer| {
         let mut rng = StdRng::seed_from_u64(seed + writer);
         while continues(written.get()) {
-            let value = vec![rng.random(); rng.random_range(0..VALUE_BYTES_MAX)];
+            let value = random::value_of(rng.random(), b"", rng.random_range(0..VALUE_BYTES_MAX));
             written.set(written.get() + value.len() as u64);
             conn.put(rng.random_range(0..keys).to_string(), value)
                 .await

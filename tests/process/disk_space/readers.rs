@@ -11,6 +11,7 @@ use nezha_jepsen::cluster::{Cluster, Conn, Node, block_on};
 use tonic::Status;
 
 use crate::harness::collection::{logged, with_small_segments};
+use crate::harness::random::value_of;
 
 /// The data has 24 MiB, and so exceeds the buffers of a scan.
 const KEYS: usize = 192;
@@ -30,7 +31,7 @@ fn cluster() -> Cluster {
 /// Writes all keys. Each put must succeed.
 async fn write_round(conn: &Conn, round: u8) {
     for key in 0..KEYS {
-        let put = conn.put(format!("{key:03}"), vec![round; VALUE_BYTES]);
+        let put = conn.put(format!("{key:03}"), value_of(1, &[round], VALUE_BYTES));
         let (put, ()) = tokio::join!(put, tokio::time::sleep(PUT_PAUSE));
         put.unwrap();
     }
@@ -56,7 +57,8 @@ async fn scan_during_overwrites(node: &Node) -> (Vec<Row>, Option<Status>) {
             end => break end.err(),
         }
     };
-    assert!(rows.iter().all(|row| row.value == vec![0; VALUE_BYTES]));
+    let first_value = value_of(1, &[0], VALUE_BYTES);
+    assert!(rows.iter().all(|row| row.value == first_value));
     (rows, error)
 }
 

@@ -11,6 +11,7 @@ use nezha_jepsen::cluster::programs::{program, run};
 use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on, eventually};
 
 use crate::harness::load::Ledger;
+use crate::harness::membership::wait_logged;
 use crate::harness::random;
 
 const LOG_FAILED: i32 = 11;
@@ -93,6 +94,7 @@ fn a_full_disk_delays_writes_and_is_reported_once() {
         disk.free().unwrap();
         writing.await.unwrap();
         assert!(conn.get("key").await.unwrap().value == value);
+        wait_logged(&cluster.nodes[0], "the log continues").await;
         cluster.nodes[0].process().log()
     });
     for message in ["the log waits for free space", "the log continues"] {

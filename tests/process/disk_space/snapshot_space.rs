@@ -9,6 +9,7 @@ use nezha_jepsen::cluster::{Cluster, block_on};
 use super::space::fill;
 use crate::harness::collection::{SHORT_HISTORY, logged, with_small_segments};
 use crate::harness::membership::wait_logged;
+use crate::harness::random::value_of;
 
 /// The data has 32 MiB, and the garbage 16 MiB.
 const KEYS: u8 = 128;
@@ -31,7 +32,8 @@ fn a_receiver_collects_its_garbage_before_a_snapshot() {
         for key in 0..KEYS {
             // Every second key is written twice.
             for _ in 0..=key % 2 {
-                conn.put_surely(key.to_string(), vec![key; VALUE_BYTES]).await;
+                conn.put_surely(key.to_string(), value_of(1, &[key], VALUE_BYTES))
+                    .await;
             }
         }
         // The purge flushes the index, so that the receiver knows its garbage right after its restart.
@@ -50,7 +52,7 @@ fn a_receiver_collects_its_garbage_before_a_snapshot() {
         let conn = cluster.nodes[RECEIVER].conn();
         for key in 0..KEYS {
             let got = conn.get_stale(key.to_string()).await.unwrap();
-            assert!(got.value == vec![key; VALUE_BYTES], "key {key} differs");
+            assert!(got.value == value_of(1, &[key], VALUE_BYTES), "key {key} differs");
         }
     });
     cluster.kill_and_check();

@@ -487,7 +487,7 @@ fn large_puts_leave_the_space_for_gc_and_deletes_on_every_member() {
         let leader = cluster.leader().await;
         let conn = cluster.nodes[leader].conn();
         let followers = [(leader + 1) % 3, (leader + 2) % 3];
-        let large = || vec![7; 12 << 20];
+        let large = || random::value_of(1, b"large", 12 << 20);
         let ballast = leave(&cluster, &disks, leader, 12 * MIB).await;
         let refused = conn.put("refused", large()).await.unwrap_err();
         assert_eq!(reason(&refused), Some(Reason::NoSpace), "{refused}");

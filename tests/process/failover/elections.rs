@@ -8,6 +8,7 @@ use nezha_jepsen::cluster::{Cluster, Network, PEER_PORT, block_on};
 
 use super::leaders::{delay_syncs, term};
 use super::write_ids::wait_for_ids;
+use crate::harness::random::value_of;
 
 /// Regression: a candidate discarded each vote that took longer than 250 ms.
 #[test]
@@ -87,7 +88,7 @@ fn a_transfer_to_a_lagging_voter_does_not_stop_writes_until_it_has_caught_up() {
             let conn = cluster.nodes[leader].conn();
             network.limit_bandwidth(leader, lagging, Some(20_000)).unwrap();
             for _ in 0..80 {
-                conn.put("key", "v".repeat(10_000)).await.unwrap();
+                conn.put("key", value_of(1, b"key", 10_000)).await.unwrap();
             }
             conn.transfer_leader(&cluster.nodes[lagging].name)
                 .await

@@ -13,6 +13,7 @@ use super::leaders::delay_syncs;
 use super::write_ids::wait_for_ids;
 use crate::auth::scenario;
 use crate::auth::session::{PASSWORD, Reply, Session, number};
+use crate::harness::random::value_of;
 
 const WRONG_DIRECTORY: i32 = 13;
 
@@ -132,7 +133,7 @@ fn a_failed_write_reports_that_the_data_directory_is_gone() {
         fs::rename(dir, dir.with_extension("moved")).unwrap();
         for _ in 0..2 {
             // The second put needs a new segment.
-            let _ = conn.put("key", vec![0_u8; 1 << 20]).await;
+            let _ = conn.put("key", value_of(1, b"key", 1 << 20)).await;
         }
     });
     assert_ends_without_directory(&mut cluster);

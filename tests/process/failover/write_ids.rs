@@ -6,9 +6,13 @@ use std::time::Duration;
 
 use nezha_api::WRITE_ID_HEADER;
 use nezha_api::etcd::TxnResponse;
+use nezha_api::v1::batch_operation::Operation;
 use nezha_api::v1::kv_service_client::KvServiceClient;
 use nezha_api::v1::outcome_service_client::OutcomeServiceClient;
-use nezha_api::v1::{PrepareRequest, PrepareResponse, PutRequest, PutResponse, ResolveRequest, WriteId};
+use nezha_api::v1::{
+    BatchOperation, BatchWriteRequest, BatchWriteResponse, DeleteRangeRequest, DeleteRangeResponse,
+    DeleteRequest, PrepareRequest, PrepareResponse, PutRequest, PutResponse, ResolveRequest, WriteId,
+};
 use nezha_jepsen::cluster::programs::planted_kvd;
 use nezha_jepsen::cluster::trace::Tracer;
 use nezha_jepsen::cluster::{
@@ -36,7 +40,8 @@ async fn prepare(channel: Channel) -> PrepareResponse {
     retry("a log index", call).await.into_inner()
 }
 
-/// Waits until all members have a feature level with ids.
+/// Waits until all members have a feature level with ids. A new cluster reaches its highest level in the same
+/// step.
 pub async fn wait_for_ids(cluster: &Cluster) {
     for node in cluster.started_nodes() {
         eventually("a feature level with ids", SERVING_PATIENCE, || async {
@@ -65,14 +70,20 @@ async fn new_id(channel: Channel, sequence: u64) -> (WriteId, u64) {
     )
 }
 
-async fn put(channel: Channel, id: WriteId) -> Result<PutResponse, Status> {
-    let mut request = Request::new(PutRequest {
-        key: KEY.into(),
-        ..PutRequest::default()
-    });
+fn with_id<Q>(message: Q, id: WriteId) -> Request<Q> {
+    let mut request = Request::new(message);
     request
         .metadata_mut()
         .insert_bin(WRITE_ID_HEADER, MetadataValue::from_bytes(&id.encode_to_vec()));
+    request
+}
+
+async fn put(channel: Channel, id: WriteId) -> Result<PutResponse, Status> {
+    let put = PutRequest {
+        key: KEY.into(),
+        ..PutRequest::default()
+    };
+    let request = with_id(put, id);
     Ok(KvServiceClient::new(channel).put(request).await?.into_inner())
 }
 
@@ -152,6 +163,57 @@ fn a_late_copy_is_refused_and_apply_ignores_ids() {
     });
 }
 
+#[test]
+fn any_member_returns_the_lost_response_of_a_batch_or_a_range_delete() {
+    let cluster = Cluster::serving_steadily(3);
+    block_on(async {
+        wait_for_ids(&cluster).await;
+        let leader = cluster.leader().await;
+        let [called, asked] = [1, 2].map(|i| cluster.nodes[(leader + i) % 3].conn());
+        for key in [KEY, "a/1", "a/2"] {
+            called.put_surely(key, "").await;
+        }
+        let operation = Some(Operation::Delete(DeleteRequest {
+            key: KEY.into(),
+            precondition: None,
+        }));
+        let batch = BatchWriteRequest {
+            operations: vec![BatchOperation { operation }],
+        };
+        let write = new_id(called.channel(), 1).await;
+        called
+            .kv()
+            .batch_write(with_id(batch.clone(), write.0))
+            .await
+            .unwrap();
+        let method = "/nezha.v1.KvService/BatchWrite";
+        let resolved = resolve_call(asked.channel(), write, method, CALL_PATIENCE).await;
+        let response: BatchWriteResponse = resolved.unwrap().unwrap();
+        assert_eq!((response.succeeded, response.deleted), (true, 1));
+
+        let range = DeleteRangeRequest {
+            prefix: "a/".into(),
+            ..DeleteRangeRequest::default()
+        };
+        let write = new_id(called.channel(), 2).await;
+        let deleted = called.kv().delete_range(with_id(range, write.0)).await.unwrap();
+        let method = "/nezha.v1.KvService/DeleteRange";
+        let resolved = resolve_call(asked.channel(), write, method, CALL_PATIENCE).await;
+        let response: DeleteRangeResponse = resolved.unwrap().unwrap();
+        let revision = deleted.into_inner().header.unwrap().revision;
+        assert_eq!(
+            (response.deleted, response.header.unwrap().revision),
+            (2, revision)
+        );
+
+        // The translation keeps the id, so a copy that arrives after its fence is refused.
+        let late = new_id(called.channel(), 3).await;
+        assert_eq!(resolve(asked.channel(), late).await.unwrap(), None);
+        let refused = called.kv().batch_write(with_id(batch, late.0)).await;
+        assert_refused(refused, Code::Unavailable, "NOT_LEADER");
+    });
+}
+
 /// Apply refuses the first attempt, because the compared value has changed since the leader has read it.
 #[test]
 fn a_transaction_with_several_attempts_has_the_outcome_of_the_last_one() {
@@ -194,7 +256,13 @@ fn a_transaction_with_several_attempts_has_the_outcome_of_the_last_one() {
                     wait_beyond(with_put).await;
                     if is_fenced {
                         let timeout = Duration::from_secs(3);
-                        let pending = resolve_call::<TxnResponse>(conn.channel(), write, METHOD, timeout);
+                        // The leader responds only 50 ms before the channel cancels the call.
+                        let pending = eventually("the leader's response", SERVING_PATIENCE, || async {
+                            match resolve_call::<TxnResponse>(conn.channel(), write, METHOD, timeout).await {
+                                Err(status) if status.code() == Code::Cancelled => Err(status.to_string()),
+                                response => Ok(response),
+                            }
+                        });
                         // The leader sets the fence before it waits for the first attempt.
                         assert_refused(pending.await, Code::DeadlineExceeded, "OUTCOME_UNKNOWN");
                     }

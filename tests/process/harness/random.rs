@@ -21,7 +21,8 @@ pub fn rng(seed: u64, purpose: u64) -> StdRng {
     StdRng::seed_from_u64(seed ^ purpose.wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }
 
-/// Returns `len` bytes that depend only on the seed and the key.
+/// Returns `len` incompressible bytes that depend only on the seed and the key. Use it wherever the stored
+/// size or the stored bytes of a value matter, because kvd compresses repeated bytes.
 pub fn value_of(seed: u64, key: &[u8], len: usize) -> Vec<u8> {
     // This code is not optimized, but the assembly of AES is: it fills gigabytes per second.
     let digest = digest(&SHA256, &[&seed.to_le_bytes(), key].concat());

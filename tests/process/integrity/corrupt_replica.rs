@@ -202,6 +202,8 @@ fn a_corrupt_replica_copies_no_corruption_and_can_be_replaced() {
             .await
             .unwrap();
         cluster.nodes[at].kill();
+        // kvctl may take the member list from a follower.
+        cluster.wait_caught_up().await;
         let (code, output) = check_replicas(&cluster, &[]);
         assert_eq!(code, 0, "{output}");
         for i in cluster.started() {

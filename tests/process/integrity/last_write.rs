@@ -9,6 +9,7 @@ use std::time::Duration;
 use nezha_jepsen::cluster::programs::{kvd, run};
 use nezha_jepsen::cluster::{Cluster, block_on};
 
+use crate::harness::random::value_of;
 use crate::integrity::corruption::{find, log_files};
 
 const DATA_CORRUPT: i32 = 12;
@@ -20,7 +21,7 @@ fn a_member_with_a_corrupt_last_write_does_not_start() {
     let (corrupt, away) = ((leader + 1) % 3, (leader + 2) % 3);
     for pause in [0, 1000] {
         let key = format!("last/{pause}");
-        let value = format!("acknowledged {pause} ").repeat(20);
+        let value = value_of(1, key.as_bytes(), 300);
         cluster.nodes[away].kill();
         block_on(async {
             cluster.nodes[leader].conn().put_surely(&key, value.clone()).await;
@@ -28,7 +29,7 @@ fn a_member_with_a_corrupt_last_write_does_not_start() {
         });
         cluster.kill_all();
         let files = log_files(&cluster.nodes[corrupt].dir);
-        let spot = find(&files, value.as_bytes()).expect("the write must be in the log");
+        let spot = find(&files, &value).expect("the write must be in the log");
         spot.flip();
 
         cluster.nodes[corrupt].start();
@@ -60,7 +61,7 @@ fn the_only_member_opens_the_rest_if_the_operator_accepts_the_loss() {
     // After a stop, the index has the write, and after a kill it has not. A disk can also lose the end.
     for (is_stopped, is_cut) in [(false, false), (true, false), (true, true)] {
         let mut cluster = Cluster::serving(1);
-        let value = "the last value ".repeat(1000);
+        let value = value_of(1, b"last", 15_000);
         let node = &mut cluster.nodes[0];
         block_on(async {
             node.conn().put_surely("earlier", "x".repeat(1000)).await;
@@ -71,7 +72,7 @@ fn the_only_member_opens_the_rest_if_the_operator_accepts_the_loss() {
         } else {
             node.kill()
         }
-        let spot = find(&log_files(&node.dir), value.as_bytes()).unwrap();
+        let spot = find(&log_files(&node.dir), &value).unwrap();
         if is_cut {
             let file = std::fs::File::options().write(true).open(&spot.file).unwrap();
             file.set_len(spot.offset).unwrap();

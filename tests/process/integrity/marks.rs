@@ -16,7 +16,8 @@ use crate::integrity::corruption::{self, find, log_files};
 
 /// Starts a member with the key `k`. Its snapshots lack this key.
 async fn start_with_planted_bug() -> Cluster {
-    let mut cluster = Cluster::new(1);
+    // Only this member sends wrong snapshots, so it must stay the leader.
+    let mut cluster = Cluster::new(1).steady();
     // The receiver would notice that a part of the history is missing.
     cluster.nodes[0].extra.push("--history=off".into());
     cluster.nodes[0].program = planted_kvd();

@@ -16,6 +16,8 @@ use tonic::Code;
 use super::corrupt_replica::value_files;
 use super::corruption::{Spot, VALUES, filled, find, key, log_files, value};
 use super::marks::wait_status;
+use crate::api::compression::text;
+use crate::failover::write_ids::wait_for_ids;
 use crate::harness::collection;
 use crate::harness::membership::{automate, describe, has_logged, members, wait_logged};
 use crate::harness::random::{rng, seed};
@@ -156,6 +158,45 @@ fn all_members_repair_their_records_from_each_other() {
             println!("all members were intact after {:?}", flipped.elapsed());
         }
         run_until(&cluster.nodes[0], &["check", "replicas"], 0).await;
+    });
+    cluster.kill_and_check();
+}
+
+#[test]
+fn a_compressed_record_is_repaired_from_another_member() {
+    const KEY: &str = "a compressed key";
+    let seed = seed("a_compressed_record_is_repaired_from_another_member", 1);
+    let mut cluster = Cluster::new(3)
+        .steady()
+        .with_options(&["--log-cache-bytes=1MiB", "--gc=manual"])
+        .start_and_serve();
+    let original = text("value", 100_000);
+    block_on(async {
+        wait_for_ids(&cluster).await;
+        let conn = cluster.nodes[0].conn();
+        conn.put_surely(KEY, original.clone()).await;
+        cluster.wait_caught_up().await;
+        let stored_bytes = conn.status().await.unwrap().live_bytes;
+        assert!(stored_bytes < 10_000, "{stored_bytes} bytes");
+        // Displaces the record from the entry cache, so that only other members can supply it.
+        for key in (0..VALUES / 2).map(key) {
+            conn.put_surely(&key, value(seed, &key)).await;
+        }
+        cluster.wait_caught_up().await;
+        let node = &cluster.nodes[1];
+        let mut spot = find(&log_files(&node.dir), KEY.as_bytes()).unwrap();
+        spot.offset += KEY.len() as u64 + rng(seed, 0).random_range(0..100);
+        spot.flip();
+
+        let conn = node.conn();
+        assert!(retry("a read", || conn.get_stale(KEY)).await.value == original);
+        wait_logged(node, &format!("corrupt file found file={}", spot.file.display())).await;
+        wait_intact(&cluster, 1).await;
+        assert!(
+            find(&value_files(&node.dir), KEY.as_bytes()).is_some(),
+            "the repair has copied the record"
+        );
+        run_until(node, &["check", "replicas"], 0).await;
     });
     cluster.kill_and_check();
 }

@@ -11,6 +11,7 @@ use nezha_jepsen::cluster::{
     CLIENT_PORT, Cluster, Conn, Network, PEER_PORT, SERVING_PATIENCE, block_on, eventually, tls,
 };
 
+use crate::harness::membership::wait_logged;
 use crate::harness::random;
 
 /// Bandwidth of the leader to each follower, in bytes per second.
@@ -62,8 +63,7 @@ fn a_large_value_arrives_over_slow_connections() {
             let copy = cluster.nodes[away].conn().get_stale("large").await.unwrap();
             assert!(copy.value == value, "the snapshot contains another value");
         });
-        let log = cluster.nodes[away].process().log();
-        assert!(log.contains("installed a snapshot"), "{log}");
+        block_on(wait_logged(&cluster.nodes[away], "installed a snapshot"));
         let log = cluster.nodes[leader].process().log();
         assert!(!log.contains("snapshot transfer interrupted"), "{log}");
         cluster.kill_and_check();
@@ -87,7 +87,7 @@ fn a_slow_follower_does_not_block_a_purge() {
             network.limit_bandwidth(leader, slow, Some(1_000_000)).unwrap();
             let conn = cluster.nodes[leader].conn();
             for _ in 0..200 {
-                conn.put_surely("key", vec![7_u8; 250_000]).await;
+                conn.put_surely("key", random::value_of(1, b"key", 250_000)).await;
             }
             (leader, slow)
         });
@@ -102,8 +102,7 @@ fn a_slow_follower_does_not_block_a_purge() {
             conn.purge(0).await.unwrap();
             cluster.wait_caught_up().await;
         });
-        let log = cluster.nodes[slow].process().log();
-        assert!(log.contains("installed a snapshot"), "{log}");
+        block_on(wait_logged(&cluster.nodes[slow], "installed a snapshot"));
     });
     tested.unwrap();
 }

@@ -126,7 +126,7 @@ async fn add_while_one_is_down(cluster: &mut Cluster) -> (usize, usize, usize) {
 /// no log.
 #[test]
 fn a_member_catches_up_from_a_leader_that_was_added_while_it_was_down() {
-    let mut cluster = Cluster::serving(3);
+    let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
         let (leader, down, added) = add_while_one_is_down(&mut cluster).await;
         cluster.transfer_leader(leader, added).await;
@@ -140,7 +140,7 @@ fn a_member_catches_up_from_a_leader_that_was_added_while_it_was_down() {
 /// dead leader.
 #[test]
 fn a_member_elects_a_leader_with_one_that_was_added_while_it_was_down() {
-    let mut cluster = Cluster::serving(3);
+    let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
         let (leader, down, added) = add_while_one_is_down(&mut cluster).await;
         let removed = 3 - leader - down;
@@ -384,7 +384,7 @@ fn a_change_that_leaves_no_live_majority_is_refused() {
 
 #[test]
 fn a_removed_leader_exits_and_the_others_continue() {
-    let mut cluster = Cluster::serving(3);
+    let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
         let leader = cluster.leader().await;
         let name = cluster.nodes[leader].name.clone();

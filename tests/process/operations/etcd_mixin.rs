@@ -7,6 +7,7 @@ use nezha_api::etcd::kv_client::KvClient;
 use nezha_jepsen::cluster::{Cluster, Node, SERVING_PATIENCE, block_on, eventually};
 
 use super::monitoring::http;
+use crate::harness::random::value_of;
 
 const PUTS: &str = r#"grpc_method="Put" grpc_service="etcdserverpb.KV" grpc_type="unary""#;
 const VALUE_BYTES: usize = 1 << 20;
@@ -39,7 +40,7 @@ async fn wait_rise(node: &Node, before: &str, selector: &str, rise_min: usize) {
 async fn put(node: &Node) -> Result<(), tonic::Status> {
     let put = PutRequest {
         key: "k".into(),
-        value: vec![1; VALUE_BYTES].into(),
+        value: value_of(1, b"k", VALUE_BYTES).into(),
         ..PutRequest::default()
     };
     KvClient::new(node.conn().channel()).put(put).await.map(drop)

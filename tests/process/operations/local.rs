@@ -167,6 +167,25 @@ fn a_cluster_starts_again_after_its_supervisor_was_killed() {
     });
 }
 
+/// Regression test: a node ran for ever if its supervisor was killed just after starting it.
+#[test]
+fn a_node_stops_if_its_supervisor_is_already_gone() {
+    let root = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let (dir, log) = (root.path().join("n1"), root.path().join("n1.out"));
+    let (client, peer) = ports(&dir);
+    let args = [
+        "--name=n1".to_owned(),
+        format!("--data-dir={}", dir.display()),
+        format!("--listen-client=127.0.0.1:{client}"),
+        format!("--listen-peer=127.0.0.1:{peer}"),
+        format!("--initial-cluster=n1=127.0.0.1:{peer}"),
+    ];
+    // No process has this pid.
+    let env = [("KVD_SUPERVISED".to_owned(), u32::MAX.to_string())];
+    let mut node = Process::start(&kvd(), &args, &env, &log).unwrap();
+    assert_eq!(node.exit_code(PATIENCE).unwrap(), 0, "{}", node.log_tail(10));
+}
+
 #[test]
 fn the_client_certificate_does_not_open_the_peer_port() {
     let root = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();

@@ -17,6 +17,7 @@ use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 
 use crate::harness::membership::wait_logged;
+use crate::harness::random::value_of;
 use crate::integrity::corruption::log_files;
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -46,7 +47,11 @@ pub async fn http(addr: &str, path: &str) -> (u16, String) {
 
 /// Returns the sum of all series of a metric; `None` if there is none.
 pub async fn metric(node: &Node, name: &str) -> Option<u64> {
-    let (_, metrics) = http(&node.client, "/metrics").await;
+    metric_at(&node.client, name).await
+}
+
+async fn metric_at(addr: &str, name: &str) -> Option<u64> {
+    let (_, metrics) = http(addr, "/metrics").await;
     let series = metrics
         .lines()
         .filter(|line| line.split([' ', '{']).next() == Some(name));
@@ -239,7 +244,7 @@ fn reflection_lists_the_services() {
 
 #[test]
 fn slow_writes_are_logged_with_their_stages_and_the_log_level_can_change() {
-    let mut cluster = Cluster::serving_steadily(3);
+    let (mut cluster, addrs) = monitored(&["--election-timeout=5s"]);
     let leader = block_on(cluster.leader());
     let endpoint = cluster.nodes[leader].client.clone();
     let level = |level: &[&str]| {
@@ -261,7 +266,16 @@ fn slow_writes_are_logged_with_their_stages_and_the_log_level_can_change() {
         signal(cluster, Signal::STOP);
         block_on(async {
             let conn = cluster.nodes[leader].conn();
+            let syncs = || metric_at(&addrs[leader], "etcd_disk_wal_fsync_duration_seconds_count");
+            let before = syncs().await;
             let put = tokio::spawn(async move { conn.put("slow", "write").await });
+            // The wait for the quorum counts from the leader's own sync.
+            eventually("the leader's sync", PATIENCE, || async {
+                (syncs().await > before)
+                    .then_some(())
+                    .ok_or(format!("{before:?} syncs"))
+            })
+            .await;
             tokio::time::sleep(Duration::from_secs(1)).await;
             signal(cluster, Signal::CONT);
             put.await.unwrap().unwrap();
@@ -362,7 +376,10 @@ fn a_short_disk_is_a_warning_and_a_member_without_space_for_puts_is_unhealthy() 
     let mut cluster = Cluster::new(3).steady().start_and_serve();
     block_on(async {
         cluster.transfer_leader(0, 0).await;
-        cluster.nodes[0].conn().put_surely("key", vec![1; 1 << 20]).await;
+        cluster.nodes[0]
+            .conn()
+            .put_surely("key", value_of(1, b"key", 1 << 20))
+            .await;
         let free = cluster.status(2).await.disk_free_bytes;
         for (reserve, expected, text) in [(free / 2, 0, "left for puts"), (free * 2, 6, "errors of n3")] {
             cluster.nodes[2].stop();

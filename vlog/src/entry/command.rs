@@ -6,7 +6,9 @@ use std::ops::Range;
 use bytes::{Buf, BufMut, Bytes};
 use crc32fast::Hasher;
 
-use crate::entry::record::{self, Record, RecordHeader};
+use crate::copy::append;
+use crate::entry::compression::{self, Codec, NONBLOCKING_BYTES_MAX};
+use crate::entry::record::{self, RawRecord, Record, RecordHeader};
 use crate::error::{DecodeError, Error};
 use crate::format::{BODY_LEN_MAX, COMMAND_HEADER_LEN, FRAME_HEADER_LEN, RECORD_HEADER_LEN};
 use crate::ids::{SegmentId, ValueRef};
@@ -60,14 +62,70 @@ impl Command {
             .iter()
             .map(|(key, value)| record::record_len(key.len(), value.map_or(0, <[u8]>::len)))
             .sum();
-        let mut body = Vec::with_capacity((COMMAND_HEADER_LEN + records_len) as usize + request.len());
-        body.put_u16_le(u16::try_from(records.len()).expect("a command has at most 65,535 records"));
-        body.put_u32_le(u32::try_from(request.len()).expect("a request is below 4 GiB"));
-        body.put_slice(request);
+        let mut body = start_body(request, records.len(), records_len as usize);
         for (key, value) in records {
-            record::put_unsealed(&mut body, key, *value);
+            record::put_unsealed(&mut body, key, *value, None);
         }
         Command::Unsealed(body)
+    }
+
+    /// Compresses those values of an unsealed command that shrink enough. Call it at most once.
+    ///
+    /// Takes CPU time, see [`Command::is_slow_to_compress`], and briefly up to twice its size in further
+    /// memory.
+    pub fn compress(self, codec: Codec) -> Command {
+        let Command::Unsealed(body) = &self else {
+            panic!("expected an unsealed command, got {self}")
+        };
+        let (request, records) = split(body);
+        let values = RawRecord::all(records).map(|record| compression::compress(codec, record.value()));
+        let compressed = Vec::from_iter(values);
+        if compressed.iter().all(Option::is_none) {
+            return self;
+        }
+        let saved = compressed.iter().flatten();
+        let saved = saved.map(|(stored, compression)| compression.original_len as usize - stored.len());
+        let mut body = start_body(request, compressed.len(), records.len() - saved.sum::<usize>());
+        for (record, compressed) in RawRecord::all(records).zip(compressed) {
+            match compressed {
+                Some((stored, compression)) => {
+                    record::put_unsealed(&mut body, record.key(), Some(&stored), Some(compression));
+                }
+                None => append(&mut body, record.bytes),
+            }
+        }
+        Command::Unsealed(body)
+    }
+
+    /// Whether [`Command::compress`] takes too long for a thread that must not block.
+    pub fn is_slow_to_compress(&self) -> bool {
+        let mut cost = 0;
+        let is_over_limit = |record: RawRecord<'_>| {
+            cost += compression::cost(record.value());
+            cost > NONBLOCKING_BYTES_MAX
+        };
+        self.size() > NONBLOCKING_BYTES_MAX as u64 && self.raw_records().any(is_over_limit)
+    }
+
+    /// Whether any value is compressed.
+    pub fn has_compressed_values(&self) -> bool {
+        match self {
+            Command::WithoutValues { records, .. } => {
+                records.iter().any(|record| record.value_ref.is_compressed())
+            }
+            _ => self
+                .raw_records()
+                .any(|record| record.header.compression.is_some()),
+        }
+    }
+
+    /// Returns a sealed command with the records of this one, byte for byte, but with another `request`.
+    /// Neither request may be empty.
+    pub fn with_other_request(&self, request: &[u8]) -> Command {
+        let records = split(self.as_bytes()).1;
+        let mut body = start_body(request, self.record_count().into(), records.len());
+        append(&mut body, records);
+        Command::Sealed(body.into())
     }
 
     /// Stamps each value record with `log_index` and completes its checksum, without copying. A command that
@@ -120,7 +178,7 @@ impl Command {
             Command::Unsealed(body) => split(body).1,
             _ => &[],
         };
-        without_values(records).filter_map(|record| record.get(RECORD_HEADER_LEN as usize..))
+        RawRecord::all(records).map(RawRecord::key)
     }
 
     /// Returns the size in memory, in bytes. For the forms with values, this is also the size in the log.
@@ -135,9 +193,12 @@ impl Command {
         size as u64
     }
 
-    /// Returns the total size of the keys and values in a sealed command's records.
+    /// Returns the total size of the keys and values in a sealed command's records, before compression.
     pub fn key_value_bytes(&self) -> u64 {
-        split(self.as_bytes()).1.len() as u64 - u64::from(self.record_count()) * crate::record_len(0, 0)
+        let headers = self.raw_records().map(|record| record.header);
+        headers
+            .map(|header| u64::from(header.key_len) + u64::from(header.original_len()))
+            .sum()
     }
 
     /// Returns the bytes of a sealed command.
@@ -157,9 +218,17 @@ impl Command {
     pub fn records(&self) -> impl Iterator<Item = Record> {
         self.layout().records.into_iter().map(|record| Record {
             log_index: record.header.log_index,
-            value: self.as_bytes().slice(record.value_range()),
+            value: record.header.value(self.as_bytes().slice(record.value_range())),
             key: record.key,
             is_delete: record.header.is_delete,
+        })
+    }
+
+    /// Returns the records of an unsealed or a sealed command.
+    fn raw_records(&self) -> impl Iterator<Item = RawRecord<'_>> {
+        RawRecord::all(match self {
+            Command::Unsealed(body) => split(body).1,
+            _ => split(self.as_bytes()).1,
         })
     }
 
@@ -176,7 +245,7 @@ impl Command {
         let body = self.as_bytes();
         let records = split(self.as_bytes()).1;
         hasher.update(body.split_at(body.len() - records.len()).0);
-        without_values(records).for_each(|record| hasher.update(record));
+        RawRecord::all(records).for_each(|record| hasher.update(record.header_and_key()));
     }
 }
 
@@ -198,14 +267,13 @@ fn split(mut body: &[u8]) -> (&[u8], &[u8]) {
     body.split_at(request_len as usize)
 }
 
-/// Returns the header and the key of each record of a valid command. Allocates nothing.
-fn without_values(mut records: &[u8]) -> impl Iterator<Item = &[u8]> {
-    std::iter::from_fn(move || {
-        let header = RecordHeader::decode(records).ok()?;
-        let (record, rest) = records.split_at_checked(header.record_len() as usize)?;
-        records = rest;
-        record.get(..RECORD_HEADER_LEN as usize + header.key_len as usize)
-    })
+/// Returns the start of a command, with space for `count` records that take `records_len` bytes together.
+fn start_body(request: &[u8], count: usize, records_len: usize) -> Vec<u8> {
+    let mut body = Vec::with_capacity(COMMAND_HEADER_LEN as usize + request.len() + records_len);
+    body.put_u16_le(u16::try_from(count).expect("a command has at most 65,535 records"));
+    body.put_u32_le(u32::try_from(request.len()).expect("a request is below 4 GiB"));
+    body.put_slice(request);
+    body
 }
 
 /// A value record as apply sees it: the key, and a pointer to the value in the log.
@@ -217,7 +285,7 @@ pub struct RecordRef {
     pub is_delete: bool,
     /// Pointer to the record.
     pub value_ref: ValueRef,
-    /// A copy of the value, if it is small enough to inline: see [`crate::Log::entries_without_values`].
+    /// A copy of the value, if it is small and not compressed: see [`crate::Log::entries_without_values`].
     pub inline: Option<Bytes>,
 }
 
@@ -246,17 +314,16 @@ impl CommandLayout {
         let mut records = Vec::with_capacity(self.records.len());
         for record in &self.records {
             let is_delete = record.header.is_delete;
-            let value_len = record.header.value_len;
-            let is_inline = value_len <= inline_max && !is_delete;
+            let value_ref = record
+                .header
+                .value_ref(segment, offset + FRAME_HEADER_LEN + record.offset);
+            // Apply never decompresses.
+            let is_inline = value_ref.stored_len <= inline_max && !value_ref.is_compressed() && !is_delete;
             records.push(RecordRef {
                 // A copy: the key must not keep the whole command or read buffer in memory.
                 key: Bytes::copy_from_slice(&record.key),
                 is_delete,
-                value_ref: ValueRef {
-                    segment,
-                    offset: offset + FRAME_HEADER_LEN + record.offset,
-                    value_len,
-                },
+                value_ref,
                 inline: is_inline.then(|| read_value(record)).transpose()?.map(detach),
             });
         }
@@ -290,7 +357,7 @@ impl RecordLayout {
     /// Returns the position of the value in the command.
     pub(crate) fn value_range(&self) -> Range<usize> {
         let end = (self.offset + self.header.record_len()) as usize;
-        end - self.header.value_len as usize..end
+        end - self.header.stored_len as usize..end
     }
 
     /// Verifies the checksum of this record in `command`.
@@ -397,80 +464,4 @@ pub(crate) fn decode_command<S: CommandSource>(
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::entry::record::decode_record;
-
-    #[test]
-    fn a_sealed_command_decodes_to_the_same_record() {
-        for value in [None, Some(&b""[..]), Some(b"x"), Some(&[3; 5000])] {
-            let command = value.map_or(Command::delete(b"key"), |value| Command::put(b"key", value));
-            assert_eq!(command.has_puts(), value.is_some());
-            let len = command.size();
-            let bytes = command.seal(77).as_bytes().clone();
-            assert_eq!(bytes.len() as u64, len);
-            let expected = Record {
-                log_index: 77,
-                key: "key".into(),
-                value: Bytes::copy_from_slice(value.unwrap_or_default()),
-                is_delete: value.is_none(),
-            };
-            let record = bytes.slice(COMMAND_HEADER_LEN as usize..);
-            assert_eq!(decode_record(record).unwrap(), expected);
-            assert!(Command::from_bytes(bytes).unwrap().records().eq([expected]));
-        }
-    }
-
-    #[test]
-    fn a_request_has_any_number_of_values_and_a_single_write_has_one_record() {
-        let values = [("a", "1"), ("b", "")].map(|(key, value)| (Bytes::from(key), Bytes::from(value)));
-        for count in 0..3 {
-            let command = Command::with_request(b"request", &values[..count]);
-            assert_eq!(command.has_puts(), count > 0);
-            let len = command.size();
-            let command = command.seal(5);
-            assert_eq!(command.as_bytes().len() as u64, len);
-            let back = Command::from_bytes(command.as_bytes().clone()).unwrap();
-            assert_eq!(
-                (back.request(), back.log_index()),
-                (&b"request"[..], (count > 0).then_some(5))
-            );
-            let read: Vec<(Bytes, Bytes)> = back.records().map(|record| (record.key, record.value)).collect();
-            assert_eq!(read, values[..count]);
-        }
-        let put = Command::put(b"a", b"1").seal(5);
-        let mut two = put.as_bytes().to_vec();
-        two[0] = 2;
-        two.extend_from_slice(&put.as_bytes()[COMMAND_HEADER_LEN as usize..]);
-        assert!(Command::from_bytes(two.into()).is_err(), "two records");
-        let mixed = |log_index| {
-            let mut body = Command::with_request(b"r", &values).seal(5).as_bytes().to_vec();
-            let second = Command::put(b"b", b"").seal(log_index);
-            let at = body.len() - (second.as_bytes().len() - COMMAND_HEADER_LEN as usize);
-            body.truncate(at);
-            body.extend_from_slice(&second.as_bytes()[COMMAND_HEADER_LEN as usize..]);
-            Command::from_bytes(body.into()).is_ok()
-        };
-        assert_eq!((mixed(5), mixed(6)), (true, false), "log indexes differ");
-        let mut trailing = put.as_bytes().to_vec();
-        trailing.push(0);
-        assert!(Command::from_bytes(trailing.into()).is_err(), "trailing byte");
-    }
-
-    #[test]
-    fn truncated_and_corrupt_commands_are_rejected() {
-        let body = Command::put(b"key", b"value").seal(3).as_bytes().clone();
-        for len in 0..body.len() {
-            assert!(
-                Command::from_bytes(body.slice(..len)).is_err(),
-                "truncated to {len}"
-            );
-        }
-        let record = COMMAND_HEADER_LEN;
-        for bit in record as usize * 8..body.len() * 8 {
-            let mut bad = body.to_vec();
-            bad[bit / 8] ^= 1 << (bit % 8);
-            assert!(Command::from_bytes(bad.into()).is_err(), "bit {bit}");
-        }
-    }
-}
+mod tests;

@@ -1,6 +1,7 @@
 //! Raft log entries, and the commands and value records inside them.
 
 pub(crate) mod command;
+pub(crate) mod compression;
 pub(crate) mod record;
 
 use std::convert::Infallible;
@@ -55,6 +56,11 @@ impl Entry {
             Payload::Blank | Payload::Membership(_) => 0,
             Payload::Command(command) => command.record_count().into(),
         }
+    }
+
+    /// Whether any of its values is compressed.
+    pub(crate) fn has_compressed_values(&self) -> bool {
+        matches!(&self.payload, Payload::Command(command) if command.has_compressed_values())
     }
 
     /// Returns the size of the entry's frame in the log, in bytes. For a command without values, its size in

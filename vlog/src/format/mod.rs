@@ -14,14 +14,17 @@
 //! layouts below list each field's offset and size in bytes. `vlog/testdata/` contains a golden example of
 //! each in hex.
 //!
-//! Until it is sealed, a **prepared segment** may have zeros after its last group. Every segment starts at
-//! format version 4, and the writer changes that to 5 before it writes the first zeros. Closing the log
-//! removes the zeros and restores version 4. The two versions are otherwise identical.
+//! Every segment starts at format version 4. The writer raises that in place when it uses a feature that
+//! older releases would mistake for corruption, and the versions are otherwise identical:
+//!
+//! - It adds 1 before it writes zeros after the last group, which makes a **prepared segment**. Closing the
+//!   log removes the zeros and subtracts 1 again.
+//! - It adds 2 with the first compressed value.
 //!
 //! **Segment header**, 160 bytes. The first 16 bytes have the same meaning in every version.
 //! ```text
 //!   0   8  magic "NEZHALOG"
-//!   8   4  format version: 4, or 5 for a prepared segment
+//!   8   4  format version, 4 to 7
 //!  12   4  crc32 of bytes 0..12
 //!  16   8  segment id
 //!  24   8  id of the previous segment, 0 if there is none
@@ -83,12 +86,14 @@
 //! wire, in value segments and in snapshots.
 //! ```text
 //!   0   4  crc32 of all following bytes
-//!   4   1  flags: bit 0 is set for a delete, whose value is empty; the others are reserved
-//!   5   3  reserved
+//!   4   4  bit 0: set for a delete, whose value is empty
+//!          bits 1 to 4: codec: 0 none, 1 an LZ4 block, 2 a Zstandard frame
+//!          bits 5 to 31: original length of a compressed value, above its stored length and at most
+//!          64 MiB; 0 without a codec
 //!   8   8  log index
 //!  16   4  key length
-//!  20   4  value length
-//!  24      key, then value
+//!  20   4  stored length of the value
+//!  24      key, then the stored value
 //! ```
 //! **Footer** of a sealed segment: the offset table, the leader starts, and a summary at the end of the file.
 //! ```text
@@ -131,10 +136,14 @@ pub use segment_header::SegmentHeader;
 
 use crate::ids::SegmentId;
 
-/// Highest format version that this build reads and writes. Only prepared segments use it.
-pub const VERSION: u32 = 5;
-/// Format version of segments that are not prepared.
-pub const UNPREPARED_VERSION: u32 = 4;
+/// Format version of a new segment.
+pub const BASE_VERSION: u32 = 4;
+/// Bit in the format version of a prepared segment.
+pub const PREPARED_BIT: u32 = 1;
+/// Bit in the format version of a segment with compressed values.
+pub const COMPRESSED_BIT: u32 = 2;
+/// Highest format version that this build reads and writes, with both bits set.
+pub const VERSION: u32 = 7;
 /// Magic number at the start of a segment.
 pub const SEGMENT_MAGIC: [u8; 8] = *b"NEZHALOG";
 /// Magic number at the start of a group.
@@ -163,6 +172,8 @@ pub const FOOTER_HEADER_LEN: u64 = 24;
 pub const LEADER_START_LEN: u64 = 24;
 /// Length of a footer's summary in bytes.
 pub const SUMMARY_LEN: u64 = 216;
+/// Largest original length of a compressed value in bytes, which bounds the memory for decompressing it.
+pub const ORIGINAL_LEN_MAX: u32 = 64 << 20;
 /// Largest frame body in bytes, enough for a 64 MiB value with its key and headers.
 pub const BODY_LEN_MAX: u64 = (64 << 20) + (64 << 10);
 /// Largest append in bytes. This limit keeps every offset in a segment small enough for the 32-bit offset

@@ -4,7 +4,7 @@
 use bytes::BufMut;
 
 use super::fields::{Fields, check_crc, expect_equal, forbid, put_hard_state};
-use super::{SEGMENT_HEADER_LEN, SEGMENT_MAGIC, UNPREPARED_VERSION, VERSION};
+use super::{BASE_VERSION, PREPARED_BIT, SEGMENT_HEADER_LEN, SEGMENT_MAGIC, VERSION};
 use crate::error::DecodeError;
 use crate::ids::SegmentId;
 use crate::log::hard_state::HardState;
@@ -37,17 +37,18 @@ impl SegmentHeader {
 
     /// Whether this build can read segments with this format version.
     pub(crate) fn is_supported(version: u32) -> bool {
-        (UNPREPARED_VERSION..=VERSION).contains(&version)
+        (BASE_VERSION..=VERSION).contains(&version)
     }
 
     /// Whether `bytes` start with the valid header of the prepared segment `segment`.
     pub(crate) fn is_prepared(bytes: &[u8], segment: SegmentId) -> bool {
-        Self::decode_version(bytes) == Ok(VERSION) && Self::decode(bytes, segment).is_ok()
+        Self::decode_version(bytes).is_ok_and(|version| version & PREPARED_BIT != 0)
+            && Self::decode(bytes, segment).is_ok()
     }
 
-    /// Encodes the header of a segment that is not prepared.
+    /// Encodes the header of a new segment.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = encode_version(UNPREPARED_VERSION);
+        let mut out = encode_version(BASE_VERSION);
         out.put_u64_le(self.segment.get());
         out.put_u64_le(self.previous.map_or(0, SegmentId::get));
         put_hard_state(&mut out, &self.hard_state);

@@ -288,6 +288,15 @@ impl Log {
         self.shared.state().cache.bytes()
     }
 
+    /// Shrinks the entry cache to the most recent entries and those that its readers still need, given the
+    /// index that each will read next. This holds until the next call, and never beyond
+    /// [`Options::cache_bytes`].
+    pub fn trim_cache(&self, next_indexes: &[u64]) {
+        let mut state = self.shared.state();
+        state.cache.set_needed(next_indexes);
+        state.cache.evict(self.shared.options.cache_bytes);
+    }
+
     /// Estimates the size of the durable log after the entry at `index`, in bytes, by assuming that all
     /// entries in a segment are equally large.
     pub fn bytes_since(&self, index: u64) -> u64 {

@@ -242,7 +242,7 @@ impl FrameReader {
         records.try_for_each(|record| self.value(frame, record).map(drop))
     }
 
-    /// Reads and verifies a record of `frame`, and returns its value.
+    /// Reads and verifies a record of `frame`, and returns the stored bytes of its value.
     fn value(&mut self, frame: &Frame, record: &RecordLayout) -> Result<Bytes, (u64, FrameError)> {
         let at = frame.body_offset() + record.offset;
         let bytes = self.bytes(at, record.header.record_len()).map_err(|e| (at, e))?;
@@ -250,7 +250,7 @@ impl FrameReader {
             .header
             .verify(&bytes)
             .map_err(|reason| (at, reason.into()))?;
-        Ok(bytes.slice(bytes.len() - record.header.value_len as usize..))
+        Ok(bytes.slice(bytes.len() - record.header.stored_len as usize..))
     }
 
     /// Reads the frame at `offset`, and verifies that it has the log index `index`.

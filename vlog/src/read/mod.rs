@@ -8,6 +8,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use crate::entry::compression::StoredValue;
 use crate::entry::record::{record_len, verify_record};
 use crate::entry::{Entry, Payload};
 use crate::error::{DecodeError, Error};
@@ -123,7 +124,8 @@ impl Log {
         Ok(entries)
     }
 
-    /// Reads entries for apply: log ids, keys, value pointers, and the values of up to `inline_max` bytes.
+    /// Reads entries for apply: log ids, keys, value pointers, and the uncompressed values of up to
+    /// `inline_max` bytes.
     ///
     /// Returns consecutive entries from `range`, like [`Log::entries`]. The result ends early once it takes
     /// 4 MiB of memory, so call again for the rest.
@@ -283,14 +285,14 @@ impl Log {
 
     /// Reads the value at `at`, and verifies that it is the value of `key` with `log_index`.
     ///
-    /// Returns exactly `at.value_len` bytes.
-    /// Errors: `Corruption` if the checksum, the key or the log index differs; `NoSuchSegment`; `Io`.
+    /// Errors: `Corruption` if the checksum, a length, the key or the log index differs; `NoSuchSegment`;
+    /// `Io`.
     /// Blocking: not if the entry is cached; otherwise one positioned read.
-    pub fn read_value(&self, at: ValueRef, key: &[u8], log_index: u64) -> Result<Bytes, Error> {
+    pub fn read_value(&self, at: ValueRef, key: &[u8], log_index: u64) -> Result<StoredValue, Error> {
         if let Some(value) = self.cached_value(at, key, log_index) {
             return Ok(value);
         }
-        verified_value(self.record_bytes(at, key)?, at, key, log_index)
+        verified_value(&self.record_bytes(at, key)?, at, key, log_index)
     }
 
     /// Reads the whole value record at `at`, to copy it unchanged.
@@ -298,29 +300,34 @@ impl Log {
     /// Errors: as `read_value`. Blocking: one positioned read.
     pub fn read_record(&self, at: ValueRef, key: &[u8], log_index: u64) -> Result<Bytes, Error> {
         let bytes = self.record_bytes(at, key)?;
-        verified_value(bytes.clone(), at, key, log_index)?;
+        verified_value(&bytes, at, key, log_index)?;
         Ok(bytes)
     }
 
     fn record_bytes(&self, at: ValueRef, key: &[u8]) -> Result<Bytes, Error> {
         let file = self.shared.files.file(at.segment)?;
-        let len = record_len(key.len(), at.value_len as usize) as usize;
+        let len = record_len(key.len(), at.stored_len as usize) as usize;
         let bytes = file.read_vec_at(len, at.offset);
         Ok(bytes.map_err(|e| self.read_error(at, len, e))?.into())
     }
 
     /// Like `read_value`, but only from the entry cache or the page cache. Returns `None` if it would have to
     /// open the file or wait for the disk.
-    pub fn try_read_value(&self, at: ValueRef, key: &[u8], log_index: u64) -> Result<Option<Bytes>, Error> {
+    pub fn try_read_value(
+        &self,
+        at: ValueRef,
+        key: &[u8],
+        log_index: u64,
+    ) -> Result<Option<StoredValue>, Error> {
         if let Some(value) = self.cached_value(at, key, log_index) {
             return Ok(Some(value));
         }
         let Some(file) = self.shared.files.file_if_open(at.segment) else {
             return Ok(None);
         };
-        let mut bytes = vec![0; record_len(key.len(), at.value_len as usize) as usize];
+        let mut bytes = vec![0; record_len(key.len(), at.stored_len as usize) as usize];
         match file.try_read_at(&mut bytes, at.offset) {
-            Ok(Some(n)) if n == bytes.len() => verified_value(bytes.into(), at, key, log_index).map(Some),
+            Ok(Some(n)) if n == bytes.len() => verified_value(&bytes.into(), at, key, log_index).map(Some),
             // After a short read, only a blocking read can tell whether the rest is missing or just not in
             // memory.
             Ok(_) => Ok(None),
@@ -333,6 +340,11 @@ impl Log {
     /// Errors: `NoSuchSegment`; `Io`. Blocking: may open the file.
     pub fn segment_bytes(&self, segment: SegmentId) -> Result<SegmentBytes, Error> {
         self.shared.files.file(segment).map(SegmentBytes::new)
+    }
+
+    /// Like `segment_bytes`, but never blocks: `None` if the file is not open.
+    pub fn try_segment_bytes(&self, segment: SegmentId) -> Option<SegmentBytes> {
+        self.shared.files.file_if_open(segment).map(SegmentBytes::new)
     }
 
     fn read_error(&self, at: ValueRef, len: usize, e: std::io::Error) -> Error {
@@ -349,7 +361,7 @@ impl Log {
 
     /// Returns a copy of the value from the entry cache. With a slice, a client that does not read its
     /// response would keep the whole entry in memory. A record contains the log index of its entry.
-    fn cached_value(&self, at: ValueRef, key: &[u8], log_index: u64) -> Option<Bytes> {
+    fn cached_value(&self, at: ValueRef, key: &[u8], log_index: u64) -> Option<StoredValue> {
         let (entry, frame) = {
             let state = self.shared.state();
             let cached = state.cache.get(log_index)?;
@@ -362,18 +374,17 @@ impl Log {
         let in_body = at.offset.checked_sub(frame.offset + FRAME_HEADER_LEN)?;
         let mut records = command.layout().records.into_iter();
         let record = records.find(|record| record.offset == in_body)?;
-        (record.key == key && record.header.value_len == at.value_len).then(|| {
+        (record.key == key && record.header.value_ref(at.segment, at.offset) == at).then(|| {
             let mut value = Vec::new();
             crate::copy::append(&mut value, &command.as_bytes().slice(record.value_range()));
-            value.into()
+            record.header.value(value.into())
         })
     }
 }
 
 /// Verifies the record read at `at`, and returns its value.
-fn verified_value(record: Bytes, at: ValueRef, key: &[u8], log_index: u64) -> Result<Bytes, Error> {
-    verify_record(&record, key, log_index).map_err(Error::corruption(at.segment, at.offset))?;
-    Ok(record.slice(record.len() - at.value_len as usize..))
+fn verified_value(record: &Bytes, at: ValueRef, key: &[u8], log_index: u64) -> Result<StoredValue, Error> {
+    verify_record(record, at, key, log_index).map_err(Error::corruption(at.segment, at.offset))
 }
 
 fn check_consecutive(ids: impl Iterator<Item = LogId>, start: u64) {

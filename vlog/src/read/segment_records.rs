@@ -22,7 +22,7 @@ pub struct SegmentRecord {
     pub key: Bytes,
     /// Pointer to the record.
     pub at: ValueRef,
-    /// The whole record, not verified; `None` if the value exceeds [`SegmentRecord::VALUE_BYTES_MAX`].
+    /// The whole record, not verified; `None` if the stored value exceeds [`SegmentRecord::VALUE_BYTES_MAX`].
     pub bytes: Option<Bytes>,
 }
 
@@ -98,11 +98,9 @@ impl SegmentRecordReader {
             let frame = self.reader.frame(offset)?;
             let all = frame.command.records.iter();
             for record in all.filter(|record| !record.header.is_delete) {
-                let at = ValueRef {
-                    segment: self.segment,
-                    offset: frame.body_offset() + record.offset,
-                    value_len: record.header.value_len,
-                };
+                let at = record
+                    .header
+                    .value_ref(self.segment, frame.body_offset() + record.offset);
                 records.push(SegmentRecord {
                     key: Bytes::copy_from_slice(&record.key),
                     at,
@@ -118,7 +116,7 @@ impl SegmentRecordReader {
     }
 
     fn read_short_record(&mut self, at: ValueRef, len: u64) -> Result<Option<Bytes>, FrameError> {
-        if at.value_len > SegmentRecord::VALUE_BYTES_MAX {
+        if at.stored_len > SegmentRecord::VALUE_BYTES_MAX {
             return Ok(None);
         }
         self.prefetched = self.prefetched.max(at.offset);

@@ -3,6 +3,7 @@
 
 pub(crate) mod group_builder;
 mod preparation;
+mod segment_version;
 pub(crate) mod space_wait;
 pub(crate) mod write_queue;
 pub(crate) mod writer;

@@ -13,9 +13,10 @@
 
 use std::io::{self, IoSlice};
 
-use crate::format::{SEGMENT_HEADER_LEN, SegmentHeader, UNPREPARED_VERSION, VERSION};
+use crate::format::PREPARED_BIT;
 use crate::fs::{File, is_out_of_space};
 use crate::log::log_inner::LogInner;
+use crate::write::segment_version;
 
 /// File system block size in bytes.
 const BLOCK_BYTES: u64 = 4 << 10;
@@ -100,7 +101,7 @@ impl Preparation {
             // group that zeros follow as corrupt.
             // It is changed in place, because starting a new segment would leave a tiny one behind in
             // every new cluster.
-            write_version(file, VERSION)?;
+            segment_version::set_bit(file, PREPARED_BIT)?;
             self.has_written_version = true;
             return Ok(());
         }
@@ -122,22 +123,14 @@ impl Preparation {
 /// Removes the zeros after `end` from a prepared segment, and restores its format version. Recovery then
 /// trusts the length of the file again, and so detects more kinds of corruption. Blocking.
 pub(crate) fn undo(file: &dyn File, end: u64) -> io::Result<()> {
-    let header = file.read_vec_at(SEGMENT_HEADER_LEN as usize, 0)?;
-    if SegmentHeader::decode_version(&header) != Ok(VERSION) {
+    let Some(version) = segment_version::read(file)?.filter(|version| version & PREPARED_BIT != 0) else {
         return Ok(());
-    }
+    };
     file.set_len(end)?;
     file.sync_data()?;
     // Crash here: the segment is still prepared, but has no zeros.
-    write_version(file, UNPREPARED_VERSION)?;
+    segment_version::write(file, version & !PREPARED_BIT)?;
     file.sync_data()
-}
-
-fn write_version(file: &dyn File, version: u32) -> io::Result<()> {
-    file.write_all_at(
-        &SegmentHeader::version_bytes(version),
-        SegmentHeader::VERSION_OFFSET,
-    )
 }
 
 #[cfg(test)]

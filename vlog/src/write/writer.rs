@@ -4,8 +4,9 @@ use std::io::{self, IoSlice};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use crate::entry::Entry;
 use crate::error::Error;
-use crate::format::{FrameHeader, SEGMENT_HEADER_LEN, SegmentHeader, segment_path};
+use crate::format::{COMPRESSED_BIT, FrameHeader, SEGMENT_HEADER_LEN, SegmentHeader, segment_path};
 use crate::fs::{File, Preallocation, is_out_of_space};
 use crate::ids::{SegmentId, Seq};
 use crate::log::entry_cache::FrameRef;
@@ -16,6 +17,7 @@ use crate::log::segment_files::{Action, OffsetTable, create_segment};
 use crate::options::Options;
 use crate::write::group_builder::{EncodedGroup, GroupBuilder, PushedFrame};
 use crate::write::preparation::{self, Preparation};
+use crate::write::segment_version;
 use crate::write::space_wait::SpaceWait;
 use crate::write::write_queue::{LogWrite, Submission, run_callbacks};
 
@@ -34,6 +36,8 @@ pub struct Writer {
     end: u64,
     preallocation: Preallocation,
     preparation: Preparation,
+    /// Whether this writer has set [`COMPRESSED_BIT`] in the active segment.
+    has_compressed_bit: bool,
     /// A group that could not be written for lack of space.
     postponed: Option<Vec<Submission>>,
     space_wait: SpaceWait,
@@ -74,6 +78,7 @@ impl Writer {
             end,
             preallocation: Preallocation::default(),
             preparation: Preparation::default(),
+            has_compressed_bit: false,
             postponed: None,
             space_wait: SpaceWait::default(),
         }
@@ -185,6 +190,12 @@ impl Writer {
         self.preparation.record_group(entries as u64, end - self.end);
         self.write_slices(slices, end)
             .map_err(|e| self.write_error(Action::Write("write"), &e))?;
+        if !self.has_compressed_bit && entries_of(group).any(Entry::has_compressed_values) {
+            // Only older releases need the bit, so it can share the sync of the group.
+            segment_version::set_bit(self.file.as_ref(), COMPRESSED_BIT)
+                .map_err(|e| self.write_error(Action::Write("write format version of"), &e))?;
+            self.has_compressed_bit = true;
+        }
         // Crash here: the group is torn or missing; recovery truncates it. No client has received a
         // response. (I2)
         planted!("ack-before-fsync" => run_callbacks(group, || Ok(())));
@@ -292,6 +303,7 @@ impl Writer {
         self.file = file;
         self.preallocation = Preallocation::default();
         self.preparation = Preparation::default();
+        self.has_compressed_bit = false;
         self.segment = next;
         self.end = SEGMENT_HEADER_LEN;
         Ok(())
@@ -324,11 +336,15 @@ impl Drop for Writer {
     }
 }
 
-fn encode_group(group: &[Submission], builder: &mut GroupBuilder) -> Vec<WrittenFrame> {
-    let entries = group.iter().flat_map(|submission| match &submission.write {
+fn entries_of(group: &[Submission]) -> impl Iterator<Item = &Entry> + Clone {
+    group.iter().flat_map(|submission| match &submission.write {
         LogWrite::Entries(entries) => &entries[..],
         _ => &[],
-    });
+    })
+}
+
+fn encode_group(group: &[Submission], builder: &mut GroupBuilder) -> Vec<WrittenFrame> {
+    let entries = entries_of(group);
     builder.reserve(entries.clone());
     let mut frames = Vec::with_capacity(entries.count() + group.len());
     for Submission { seq, write, .. } in group {

@@ -38,7 +38,7 @@ fn check_reads(log: &Log, range: std::ops::Range<u64>, value: impl Fn(u64) -> Ve
         let read = log
             .read_value(records[0].value_ref, &records[0].key, index)
             .unwrap();
-        assert_eq!(read, value);
+        assert_eq!(*read.stored_bytes(), value);
         assert_eq!(
             records[0].inline.as_ref().map(|v| v.to_vec()),
             Some(value).filter(|v| v.len() <= 8)

@@ -38,7 +38,12 @@ fn read(log: &Log, start: u64) {
         let value = log
             .read_value(records[0].value_ref, &records[0].key, meta.log_id.index)
             .unwrap();
-        assert!(value.iter().all(|byte| u64::from(*byte) == meta.log_id.term));
+        assert!(
+            value
+                .stored_bytes()
+                .iter()
+                .all(|byte| u64::from(*byte) == meta.log_id.term)
+        );
     }
 }
 

@@ -202,7 +202,7 @@ impl Subject {
                 value_ref, record, ..
             } if value_ref.segment == segment => {
                 let start = value_ref.offset + 24 + record.key.len() as u64;
-                (start..start + u64::from(value_ref.value_len)).contains(&offset)
+                (start..start + u64::from(value_ref.stored_len)).contains(&offset)
             }
             _ => false,
         });

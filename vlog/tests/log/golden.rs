@@ -64,11 +64,10 @@ const FRAME: Fields = &[
 const COMMAND: Fields = &[("record count", 2), ("request length", 4)];
 const RECORD: Fields = &[
     ("crc32", 4),
-    ("flags", 1),
-    ("reserved", 3),
+    ("delete, codec, original length", 4),
     ("log index", 8),
     ("key length", 4),
-    ("value length", 4),
+    ("stored length", 4),
 ];
 const FOOTER: Fields = &[
     ("magic", 8),
@@ -257,7 +256,7 @@ fn layouts_equal_their_golden_files() {
                 value_ref, record, ..
             } if record.key == "key" => {
                 check(
-                    "record",
+                    "record/uncompressed",
                     &render(
                         slice(value_ref.offset, 32),
                         &[RECORD, &[("key", 3), ("value", 5)]],
@@ -276,4 +275,23 @@ fn layouts_equal_their_golden_files() {
     }
     let kinds: std::collections::BTreeSet<FrameKind> = seen.iter().map(|(kind, _)| *kind).collect();
     assert_eq!(kinds.len(), 7, "every frame kind has a golden file");
+}
+
+/// The programs lz4 and zstd have compressed these values. A compressor is free to choose other bytes, so
+/// this test decodes the golden files instead of comparing them with its own output.
+#[test]
+fn the_golden_compressed_records_keep_their_value() {
+    let value = b"compressed value ".repeat(40);
+    for (name, codec) in [("lz4", Codec::Lz4), ("zstd", Codec::Zstd)] {
+        let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("testdata/record/{name}.hex"));
+        let golden = std::fs::read_to_string(path).unwrap();
+        let hex = String::from_iter(golden.lines().map(|line| line.split_whitespace().nth(1).unwrap()));
+        let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
+        let record = decode_record((0..hex.len()).step_by(2).map(byte).collect()).unwrap();
+        assert_eq!((record.log_index, &record.key[..]), (4, &b"key"[..]));
+        assert_eq!(record.value.codec(), Some(codec));
+        let encoded = record.value.to_record(4, b"key");
+        assert_eq!(render(&encoded, &[RECORD, &[("key", 3)]], "stored value"), golden);
+        assert_eq!(record.value.into_original().unwrap(), value);
+    }
 }

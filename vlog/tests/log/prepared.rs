@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use nezha_vlog::format::{SegmentHeader, UNPREPARED_VERSION, segment_path};
+use nezha_vlog::format::{BASE_VERSION, SegmentHeader, segment_path};
 use nezha_vlog::fs::{CrashFs, FsOperation, InjectedError};
 use nezha_vlog::*;
 
@@ -110,7 +110,37 @@ fn a_segment_keeps_the_old_format_without_permission_or_with_long_values() {
         subject.put_many(100, value_len);
         let bytes = subject.bytes();
         assert_eq!(bytes.len(), subject.end());
-        assert_eq!(SegmentHeader::decode_version(&bytes), Ok(UNPREPARED_VERSION));
+        assert_eq!(SegmentHeader::decode_version(&bytes), Ok(BASE_VERSION));
+    }
+}
+
+/// Otherwise release 0.4 would report a compressed value as corruption, instead of refusing a newer format.
+#[test]
+fn a_compressed_value_raises_the_format_version_independently_of_preparation() {
+    let put_compressed = |subject: &mut Subject| {
+        let index = subject.log.last_log_id().map_or(1, |last| last.index + 1);
+        let entry = Entry {
+            log_id: LogId::new(1, 1, index),
+            payload: Payload::Command(Command::put(b"key", &[7; 1000]).compress(Codec::Lz4).seal(index)),
+        };
+        subject.log.append(vec![entry], Box::new(Result::unwrap)).unwrap();
+        assert!(subject.writer.step().unwrap().is_some());
+    };
+    let version = |bytes: Vec<u8>| SegmentHeader::decode_version(&bytes).unwrap();
+    let mut compressed_first = Subject::new();
+    put_compressed(&mut compressed_first);
+    assert_eq!(version(compressed_first.bytes()), 6);
+    compressed_first.put_many(FIRST_PREPARING_GROUP, 1);
+    let mut prepared_first = Subject::prepared();
+    assert_eq!(version(prepared_first.bytes()), 5);
+    put_compressed(&mut prepared_first);
+    for subject in [compressed_first, prepared_first] {
+        assert_eq!(version(subject.bytes()), 7);
+        assert_eq!(subject.recover(|_| ()).unwrap().last, subject.log.last_log_id());
+        subject.log.close();
+        subject.writer.run(|_, _| {}).unwrap();
+        let path = segment_path(Path::new(DIR), SegmentId::new(1));
+        assert_eq!(version(subject.fs.get(&path).unwrap()), 6);
     }
 }
 

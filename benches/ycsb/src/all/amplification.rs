@@ -28,9 +28,7 @@ impl Amplification {
             let old = before.iter().find(|old| old.member == new.member)?;
             let written = new.written_bytes.checked_sub(old.written_bytes)?;
             let put = new.put_bytes.checked_sub(old.put_bytes)?;
-            // Every put is written at least once. A count far below that means that the kernel misses the
-            // writes, as it does on a tmpfs.
-            (put > 0 && written >= put / 2).then(|| Amplification {
+            (put > 0).then(|| Amplification {
                 member: new.member.clone(),
                 ratio: written as f64 / put as f64,
             })
@@ -56,7 +54,6 @@ mod tests {
         let restarted = counters("n1", 15, 900, 300);
         for (case, after) in [
             ("restarted", restarted.clone()),
-            ("on a tmpfs", counters("n1", 25, 51, 1010)),
             ("cut off from the puts", counters("n1", 25, 60, 10)),
             ("not seen before", counters("n3", 25, 1300, 1010)),
         ] {
@@ -64,5 +61,7 @@ mod tests {
         }
         let found = measure(&[restarted, counters("n2", 25, 1300, 1010)]).unwrap();
         assert_eq!((found.member.as_str(), found.ratio), ("n2", 1.25));
+        let compressed = measure(&[counters("n1", 25, 300, 1010)]).unwrap();
+        assert_eq!(compressed.ratio, 0.25);
     }
 }

@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use nezha_api::transfer_time;
 use parking_lot::Mutex;
 use rand::{RngExt, SeedableRng, rngs::Xoshiro256PlusPlus};
 
@@ -118,6 +119,24 @@ enum Request {
     Get { number: u64, key: Bytes },
     Put { key: Bytes, value: Bytes },
     Scan { number: u64, limit: u64 },
+}
+
+impl Request {
+    /// The most records that it transfers.
+    fn records(&self) -> u64 {
+        match self {
+            Request::Get { .. } | Request::Put { .. } => 1,
+            Request::Scan { limit, .. } => *limit,
+        }
+    }
+
+    fn timed_out(&self, timeout: Duration) -> OpError {
+        OpError {
+            kind: "timeout".to_owned(),
+            unknown: matches!(self, Request::Put { .. }),
+            message: format!("no response within {timeout:?} (--op-timeout)"),
+        }
+    }
 }
 
 /// Why a request failed.
@@ -244,7 +263,7 @@ impl<D: Driver> Client<D> {
                     [kind.as_str()],
                     format!(
                         "the load stopped: a record could not be inserted in {attempts} attempts: {kind}: \
-                         {message}; if this error is temporary, raise the property \
+                         {message}; if this error is temporary, raise --op-timeout or the property \
                          core_workload_insertion_retry_limit"
                     ),
                 ));
@@ -344,10 +363,12 @@ impl<D: Driver> Client<D> {
         self.request(stage, &request).await
     }
 
-    /// Sends a request with a timeout; returns the record that a get read.
+    /// Sends a request with a timeout that grows with its size; returns the record that a get read.
     async fn request(&mut self, stage: &Stage, request: &Request) -> Result<Bytes, RequestError> {
-        let result = tokio::time::timeout(self.shared.op_timeout, self.attempt(stage, request)).await;
-        let result = result.unwrap_or_else(|_| Err(self.timed_out(request).into()));
+        let bytes = request.records() * self.shared.records.layout().record_bytes_max();
+        let timeout = self.shared.op_timeout + transfer_time(bytes as usize);
+        let result = tokio::time::timeout(timeout, self.attempt(stage, request)).await;
+        let result = result.unwrap_or_else(|_| Err(request.timed_out(timeout).into()));
         if return_of(&result) == Return::Error {
             self.driver.failed();
         }
@@ -457,14 +478,6 @@ impl<D: Driver> Client<D> {
             measurements.errors.record(error.cause.clone());
         }
         result.is_ok()
-    }
-
-    fn timed_out(&self, request: &Request) -> OpError {
-        OpError {
-            kind: "timeout".to_owned(),
-            unknown: matches!(request, Request::Put { .. }),
-            message: format!("no response within {:?}", self.shared.op_timeout),
-        }
     }
 
     fn choose(&mut self) -> u64 {

@@ -13,6 +13,7 @@ use super::tests::fake::Fake;
 use super::*;
 use crate::report::measurements::{Return, Section, Series};
 use crate::report::throughput;
+use crate::values::ValueFormat;
 use crate::workload::{generators::Lengths, record::Layout};
 
 /// Runs the line against the fake store; also returns the error of its verdict.
@@ -68,6 +69,7 @@ fn records() -> Records {
         zero_padding: 1,
         field_count: 10,
         field_lengths: Lengths::Constant(100),
+        value_format: ValueFormat::Random,
     })
 }
 
@@ -233,6 +235,23 @@ async fn a_record_that_scans_leave_out_fails_the_run() {
 }
 
 #[tokio::test]
+async fn json_values_are_written_and_verified() {
+    let fake = Fake::new();
+    let table = "-p recordcount=1 -p fieldcount=1 -p fieldlength=4096 -p valueformat=json";
+    succeed(&fake, &format!("--load {table}")).await;
+    let run = format!("-p updateproportion=0 -p operationcount=10 {table}");
+    succeed(&fake, &run).await;
+
+    let (key, value) = fake.rows.lock().pop_first().unwrap();
+    let text = String::from_utf8(value.to_vec()).unwrap();
+    let changed = text.replacen("order_id", "order_no", 1);
+    assert_ne!(changed, text);
+    fake.rows.lock().insert(key, Bytes::from(changed));
+    let (result, _) = ycsb(&fake, &run).await.unwrap();
+    assert_eq!(result.samples.total.wrong_reads, 10);
+}
+
+#[tokio::test]
 async fn inserts_that_failed_may_be_missing() {
     let fake = Fake::new();
     succeed(&fake, LOAD).await;
@@ -271,6 +290,21 @@ async fn a_load_stops_at_a_failure_unless_it_may_retry() {
         (result.samples.total.ops, result.samples.total.failed_ops),
         (198, 2)
     );
+}
+
+#[tokio::test]
+async fn the_timeout_grows_with_the_record_size() {
+    // Each 16 KiB above 64 KiB adds a second.
+    for (field_length, timeout) in [(32 << 10, "250ms"), (40 << 10, "1.25s")] {
+        let fake = Fake::new();
+        fake.faults.silent.store(1, Ordering::SeqCst);
+        let record = format!("-p recordcount=1 -p fieldcount=2 -p fieldlength={field_length}");
+        let line = format!("--load {record} --op-timeout 0.25");
+        let (_, failure) = ycsb(&fake, &line).await.unwrap();
+        let failure = failure.unwrap();
+        let expected = format!("no response within {timeout} (--op-timeout)");
+        assert!(failure.contains(&expected), "{failure}");
+    }
 }
 
 #[tokio::test]

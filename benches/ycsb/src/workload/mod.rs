@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use crate::{
     errors::BenchError,
+    values::ValueFormat,
     workload::generators::{Distribution, Lengths, Mix, Span},
     workload::properties::Properties,
     workload::record::Layout,
@@ -173,6 +174,8 @@ fn layout(p: &mut Properties) -> Result<Layout, BenchError> {
     }
     let ordered = p.choice("insertorder", &[("hashed", false), ("ordered", true)])?;
     let zero_padding = p.whole("zeropadding", 0..=1024)?.unwrap_or(1);
+    let formats = [("random", ValueFormat::Random), ("json", ValueFormat::Json)];
+    let value_format = p.choice("valueformat", &formats)?.unwrap_or(ValueFormat::Random);
     Ok(Layout {
         table,
         key_prefix: p.text("keyprefix").unwrap_or_else(|| "user".to_owned()),
@@ -181,6 +184,7 @@ fn layout(p: &mut Properties) -> Result<Layout, BenchError> {
         zero_padding: zero_padding as usize,
         field_count: field_count as usize,
         field_lengths,
+        value_format,
     })
 }
 
@@ -312,6 +316,7 @@ mod tests {
         assert_eq!((w.layout.field_count, w.layout.field_lengths.max()), (10, 100));
         assert_eq!((w.layout.ordered, w.layout.zero_padding), (false, 1));
         assert_eq!(w.layout.table, "usertable");
+        assert_eq!(w.layout.value_format, ValueFormat::Random);
         assert_eq!((w.mix.read, w.mix.update, w.mix.total()), (0.95, 0.05, 1.0));
         assert_eq!(w.requests, Distribution::Uniform);
         assert!(matches!(w.scan_length, Lengths::Uniform { min: 1, max: 1_000 }));

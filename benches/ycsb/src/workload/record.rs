@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use rand::{SeedableRng, rngs::Xoshiro256PlusPlus};
 
 use crate::{
-    values::{Values, hash_bytes, mix},
+    values::{ValueFormat, Values, hash_bytes, mix},
     workload::generators::{Lengths, fnv_hash},
 };
 
@@ -31,6 +31,7 @@ pub(crate) struct Layout {
     pub(crate) field_count: usize,
     /// Bytes of each field.
     pub(crate) field_lengths: Lengths,
+    pub(crate) value_format: ValueFormat,
 }
 
 impl Layout {
@@ -58,9 +59,12 @@ pub(crate) struct Records {
 }
 
 impl Records {
-    /// Records of `layout`. Takes a few tens of milliseconds, and 32 MiB and a field of memory.
+    /// Records of `layout`. Takes a fraction of a second, and 32 MiB and a field of memory.
     pub(crate) fn new(layout: Layout) -> Records {
-        let values = Values::new(layout.field_lengths.max() as usize + VARIANTS);
+        let values = Values::new(
+            layout.value_format,
+            layout.field_lengths.max() as usize + VARIANTS,
+        );
         Records { layout, values }
     }
 
@@ -183,6 +187,7 @@ mod tests {
             zero_padding: 1,
             field_count,
             field_lengths: Lengths::Constant(field_length as u64),
+            value_format: ValueFormat::Random,
         }
     }
 

@@ -125,6 +125,7 @@ pub(crate) fn check_rows(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::values::ValueFormat;
     use crate::workload::{generators::Lengths, record::Layout};
 
     fn records(ordered: bool, zero_padding: usize) -> Records {
@@ -135,6 +136,7 @@ mod tests {
             zero_padding,
             field_count: 2,
             field_lengths: Lengths::Constant(20),
+            value_format: ValueFormat::Random,
         })
     }
 

@@ -23,6 +23,9 @@ A cluster is healthy when every member is free of errors and reachable, both fro
 leader; a majority confirms the leader; the leader accepts writes; and no write has waited more than 5 s
 to commit. Otherwise the first line gives the reason and names the slow or missing member.
 
+ORIGINAL is the size of the current keys and values as clients wrote them, and LIVE is their size after
+compression. ON DISK also includes the history, the garbage and the index.
+
 The ERRORS column also shows warnings, which do not make the cluster unhealthy: a disk more than 85% full,
 a stopped backup, a history shortened to save space, a certificate that expires within 30 days, a clock
 more than a second off from the others, or the progress and remaining time of a member that is catching
@@ -34,11 +37,11 @@ reachable, and 14 if the members require a user or reject the login.
 JSON keys: healthy, available, summary, slow_commit (null, or the oldest uncommitted log entry and the
 members that lack it), cluster_id, leader_id, term, members, problems.
 For each member: id, name, endpoint, reachable, role, voter, ready, term, last_log_index, committed_index,
-applied_index, flushed_index, purged_index, snapshot_index, lag, keys, live_bytes, disk_bytes,
-disk_free_bytes, index_cache_bytes, index_cache_used_bytes, index_hit_rate (the fraction of reads that
-found their key in the index cache), uptime_ms, version, feature_level (the cluster's), feature_level_max
-(this member's), clock_difference_ms (null unless the clock is off), errors, warnings, via (null, or the
-endpoint that relayed the status because the member's client address did not respond).
+applied_index, flushed_index, purged_index, snapshot_index, lag, keys, original_bytes, live_bytes,
+disk_bytes, disk_free_bytes, index_cache_bytes, index_cache_used_bytes, index_hit_rate (the fraction of
+reads that found their key in the index cache), uptime_ms, version, feature_level (the cluster's),
+feature_level_max (this member's), clock_difference_ms (null unless the clock is off), errors, warnings, via
+(null, or the endpoint that relayed the status because the member's client address did not respond).
 For each problem: kind, member (null for the whole cluster), text, advice.
 jsonl prints one member per line.";
 
@@ -102,6 +105,7 @@ fn member_json(member: &MemberReport) -> Value {
         "snapshot_index": status.snapshot_index,
         "lag": member.lag,
         "keys": status.keys,
+        "original_bytes": status.data_bytes(),
         "live_bytes": status.live_bytes,
         "disk_bytes": status.disk_bytes,
         "disk_free_bytes": status.disk_free_bytes,
@@ -124,7 +128,7 @@ fn index_hit_rate(status: &StatusResponse) -> Option<f64> {
 }
 
 fn text(report: &Report, format: Format, color: bool) -> String {
-    const HEADER: [&str; 14] = [
+    const HEADER: [&str; 15] = [
         "NODE",
         "ENDPOINT",
         "ROLE",
@@ -133,6 +137,7 @@ fn text(report: &Report, format: Format, color: bool) -> String {
         "APPLIED",
         "LAG",
         "KEYS",
+        "ORIGINAL",
         "LIVE",
         "ON DISK",
         "FREE",
@@ -186,6 +191,7 @@ fn row(member: &MemberReport) -> Vec<String> {
         shown(status.applied_index.to_string()),
         member.lag.map_or_else(|| "-".into(), |lag| lag.to_string()),
         shown(status.keys.to_string()),
+        shown(format_bytes(status.data_bytes())),
         shown(format_bytes(status.live_bytes)),
         shown(format_bytes(status.disk_bytes)),
         shown(format_bytes(status.disk_free_bytes)),

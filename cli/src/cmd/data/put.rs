@@ -1,14 +1,16 @@
 use std::io::Read;
 
 use clap::Args;
+use futures::future::select_ok;
 use nezha_api::VALUE_BYTES_CEILING;
+use nezha_api::errors::STORE_IN_PIECES;
 use nezha_client::{ClientError, Condition};
 use serde::Serialize;
 
 use super::lease::{parse_id, parse_ttl};
 use crate::args::{ConditionArgs, Format};
 use crate::context::Context;
-use crate::error::CliError;
+use crate::error::{CliError, Exit};
 use crate::output::{HeaderJson, format_bytes, format_table, lease_id, print, print_json, print_line};
 
 const EXAMPLES: &str = "\
@@ -69,6 +71,9 @@ pub async fn run(context: &Context, args: PutArgs) -> Result<(), CliError> {
         .set("the value was not read to its end, and nothing was written");
     let value = read_value(&args)?;
     context.progress.clear();
+    if value.len() > VALUE_BYTES_CEILING {
+        return Err(value_too_large(context).await);
+    }
     let condition = args.condition.condition();
     let client = &context.client;
     let lease = match args.ttl {
@@ -169,18 +174,32 @@ fn read_value(args: &PutArgs) -> Result<Vec<u8>, CliError> {
     }
 }
 
-/// Reads up to the highest configurable limit on a value.
+/// Reads at most one byte more than the highest configurable limit on a value.
 fn read_value_from(source: impl Read, name: &str) -> Result<Vec<u8>, CliError> {
     let mut value = Vec::new();
     source
         .take(VALUE_BYTES_CEILING as u64 + 1)
         .read_to_end(&mut value)
         .map_err(CliError::io(format!("read {name}")))?;
-    if value.len() > VALUE_BYTES_CEILING {
-        let ceiling = format_bytes(VALUE_BYTES_CEILING as u64);
-        return Err(CliError::Usage(format!(
-            "value too large: {name} has more than {ceiling}"
-        )));
-    }
     Ok(value)
+}
+
+/// Returns the error for a value that no cluster accepts. It names this cluster's limit, so that the user
+/// does not split the value into pieces that are still too large.
+async fn value_too_large(context: &Context) -> CliError {
+    let statuses = context
+        .endpoints
+        .iter()
+        .map(|endpoint| Box::pin(context.client.status(endpoint)));
+    let limit = match select_ok(statuses).await {
+        Ok(((_, status), _)) => format_bytes(status.value_bytes_max),
+        Err(_) => "unknown".into(),
+    };
+    let ceiling = format_bytes(VALUE_BYTES_CEILING as u64);
+    CliError::Member {
+        exit: Exit::Refused,
+        text: format!(
+            "value too large: more than {ceiling}, limit {limit} (--value-bytes-max); {STORE_IN_PIECES}"
+        ),
+    }
 }

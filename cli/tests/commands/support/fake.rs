@@ -203,6 +203,7 @@ impl Fake {
                     applied_index: 101 - id,
                     flushed_index: 90,
                     keys: 12,
+                    original_bytes: 9 << 20,
                     live_bytes: 3 << 20,
                     disk_bytes: 5 << 20,
                     disk_free_bytes: 7 << 30,

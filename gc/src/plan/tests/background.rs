@@ -33,15 +33,6 @@ fn idle(sim: &mut Sim) -> u64 {
     jobs
 }
 
-fn unsorted_share(sim: &Sim) -> f64 {
-    let log = sim.stats().into_iter().filter(|stat| stat.id.is_log());
-    log.map(|stat| stat.live_bytes).sum::<u64>() as f64 / sim.live_bytes() as f64
-}
-
-fn copies(sim: &Sim) -> f64 {
-    sim.metrics.copied_bytes as f64 / sim.live_bytes() as f64
-}
-
 #[test]
 fn a_heavy_load_is_sorted_after_its_end() {
     // 20 GB need no merge, and 100 GB need one.
@@ -50,9 +41,9 @@ fn a_heavy_load_is_sorted_after_its_end() {
         let loaded = load(&mut sim, segments);
         assert!(loaded.write_amplification() < 1.07, "{}", loaded.summary());
         idle(&mut sim);
-        assert!(unsorted_share(&sim) <= 0.02);
+        assert!(sim.unsorted_share() <= 0.02);
         assert!(sim.overlap() <= 12, "{}", sim.overlap());
-        assert!(copies(&sim) <= copies_max, "{}", copies(&sim));
+        assert!(sim.copies() <= copies_max, "{}", sim.copies());
     }
 }
 
@@ -61,7 +52,7 @@ fn sorting_keeps_up_with_light_overwrites() {
     let mut sim = member(8, LIGHT);
     load(&mut sim, 60);
     overwrite(&mut sim, &Keys::Uniform(keys_of(60)), 3 * keys_of(60));
-    assert!(unsorted_share(&sim) < 0.1);
+    assert!(sim.unsorted_share() < 0.1);
     let metrics = &sim.metrics;
     assert!(
         metrics.write_amplification() < 5.0 && metrics.overlap_max < 20,
@@ -76,10 +67,10 @@ fn sorting_keeps_up_with_light_overwrites() {
 ///
 /// | Store | Amplification of a load | Runs over one key afterwards | Amplification of light overwrites |
 /// |---|---|---|---|
-/// | 4 GB | 2.0 | 5 | 3.5 |
-/// | 20 GB | 2.0 | 11 | 4.5 |
-/// | 100 GB | 3.0 | 12 | 4.6 |
-/// | 1 TB | 3.9 | 12 | not simulated to a steady state |
+/// | 4 GB | 2.0 | 4 | 3.6 |
+/// | 20 GB | 2.0 | 10 | 4.5 |
+/// | 100 GB | 3.0 | 10 | 4.5 |
+/// | 1 TB | 4.0 | 12 | not simulated to a steady state |
 #[test]
 #[ignore = "prints the figures in its doc comment; takes many minutes"]
 fn background_metrics() {
@@ -90,7 +81,7 @@ fn background_metrics() {
         let jobs = idle(&mut sim);
         println!(
             "S {segments}: load {loaded:.2}, then {:.2} copies in {jobs} jobs and {:?}; overlap {}",
-            copies(&sim),
+            sim.copies(),
             started.elapsed(),
             sim.overlap()
         );

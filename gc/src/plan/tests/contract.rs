@@ -31,6 +31,7 @@ fn any_statistics_give_a_valid_job() {
             space_amplification_max_per_mille: rng.random_range(0..3000),
             space_floor_bytes: rng.random_range(0..100_000),
             job_per_mille: rng.random_range(0..600),
+            sorts_in_large_jobs: rng.random(),
             job_bytes_max: *[0, 5000, u64::MAX].get(rng.random_range(0..3usize)).unwrap(),
             segment_bytes: *[0, SEGMENT, u64::MAX].get(rng.random_range(0..3usize)).unwrap(),
             scanned_per_mille: rng.random_range(0..1000),

@@ -69,7 +69,7 @@ pub(super) struct Sim {
     copy_budget: f64,
     /// The statistics have changed since the last plan.
     changed: bool,
-    /// A crash may have left overlapping segments in L2.
+    /// A crash in a full job may have left overlapping segments in L2.
     crashed: bool,
 }
 
@@ -196,19 +196,22 @@ impl Sim {
 
     pub(super) fn stats(&self) -> Vec<SegmentStat> {
         let sealed = self.segments.iter().filter(|(id, _)| **id != self.active);
-        let stats = sealed.map(|(id, segment)| SegmentStat {
-            id: *id,
+        sealed.map(|(id, segment)| Self::stat(*id, segment)).collect()
+    }
+
+    fn stat(id: SegmentId, segment: &Segment) -> SegmentStat {
+        SegmentStat {
+            id,
             level: segment.level,
             bytes: segment.bytes,
             live_bytes: segment.live,
             overhead_bytes: if id.is_log() { 0 } else { OVERHEAD_BYTES },
             mean_record_bytes: 0,
-            scanned_bytes: 0,
+            scanned_bytes: segment.scanned,
             history_value_bytes: 0,
             keys: (!id.is_log()).then(|| segment.keys()),
             eligible: !segment.pinned && segment.obsolete_after.is_none(),
-        });
-        stats.collect()
+        }
     }
 
     fn usage(&self) -> Usage {
@@ -279,6 +282,17 @@ impl Sim {
             })
             .max()
             .unwrap_or(0) as u64
+    }
+
+    /// Returns the share of the live bytes that is in the log, including its active segment.
+    pub(super) fn unsorted_share(&self) -> f64 {
+        let log = self.segments.iter().filter(|(id, _)| id.is_log());
+        log.map(|(_, segment)| segment.live).sum::<u64>() as f64 / self.live_bytes as f64
+    }
+
+    /// Returns the bytes that GC has copied per live byte.
+    pub(super) fn copies(&self) -> f64 {
+        self.metrics.copied_bytes as f64 / self.live_bytes as f64
     }
 
     /// Resets the metrics.

@@ -10,7 +10,7 @@ use nezha_api::log::request::Request;
 use nezha_api::log::{Compare, Txn};
 use nezha_store::command::{Author, decode_request};
 use nezha_store::index::IndexEntry;
-use nezha_vlog::{Command, LogId, Payload, Record};
+use nezha_vlog::{Command, LogId, Payload, Record, StoredValue};
 
 use super::user_model::Users;
 
@@ -273,7 +273,10 @@ impl Model {
     }
 
     /// Writes a key at the current revision.
-    fn put(&mut self, key: Bytes, value: Bytes, lease: i64) {
+    fn put(&mut self, key: Bytes, value: StoredValue, lease: i64) {
+        let value = value
+            .into_original()
+            .expect("a committed value can be decompressed");
         // An empty store has revision 1.
         let revision = self.changes + 1;
         let (create_revision, version) = match self.rows.get(&key) {

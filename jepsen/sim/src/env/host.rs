@@ -162,6 +162,11 @@ impl Host {
             ("log-segment-bytes", SEGMENT_BYTES.to_string()),
             ("log-cache-bytes", CACHE_BYTES.to_string()),
             ("value-bytes-max", "1MiB".into()),
+            // Drawn at each start, so the members differ and each leader may write another form.
+            (
+                "compression",
+                ["lz4", "lz4", "zstd", "none"][rng.random_range(0..4)].into(),
+            ),
             ("space-floor-bytes", (8 * SEGMENT_BYTES).to_string()),
             ("lagging-log-bytes-max", SEGMENT_BYTES.to_string()),
             ("disk-reserve-bytes", "1MiB".into()),

@@ -1,24 +1,243 @@
-//! Many puts or gets in one call.
+//! Calls for many keys: atomic batches and range deletes, and concurrent puts and gets of any number of keys.
 
 use std::collections::HashMap;
+use std::ops::Range;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
+use nezha_api::v1::batch_operation::Operation;
+use nezha_api::v1::{self, KvServiceMethods};
 
-use crate::{Client, ClientError};
+use super::kv::read_kind;
+use crate::call::CallKind;
+use crate::{Client, ClientError, Condition};
 
-/// Most requests that one call has in flight at a time.
-const BATCH_KEYS_MAX: usize = 256;
-/// A batch of puts is sent once its values reach this size, in bytes.
-const BATCH_BYTES_MAX: usize = 4 << 20;
+/// Most requests that [`Client::put_many`] or [`Client::get_many`] has in flight at a time.
+const ROUND_KEYS_MAX: usize = 256;
+/// A round of concurrent puts is sent once its values reach this size, in bytes.
+const ROUND_BYTES_MAX: usize = 4 << 20;
+
+/// Puts and deletes for [`Client::batch_write`], which take effect together or not at all.
+///
+/// A batch holds up to 128 operations (kvd's `--max-txn-ops`) and 64 MiB. A key that it puts must not be put
+/// again or deleted.
+#[derive(Clone, Debug, Default)]
+#[must_use]
+pub struct WriteBatch {
+    operations: Vec<Operation>,
+    ttl: Option<Duration>,
+}
+
+impl WriteBatch {
+    /// Creates an empty batch.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Adds a put.
+    pub fn put(self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+        self.put_if(key, value, Condition::None)
+    }
+
+    /// Adds a put. The whole batch has no effect unless `condition` holds.
+    pub fn put_if(mut self, key: impl Into<Bytes>, value: impl Into<Bytes>, condition: Condition) -> Self {
+        self.operations.push(Operation::Put(v1::PutRequest {
+            key: key.into(),
+            value: value.into(),
+            precondition: condition.to_proto(),
+            lease: 0,
+        }));
+        self
+    }
+
+    /// Adds a delete.
+    pub fn delete(self, key: impl Into<Bytes>) -> Self {
+        self.delete_if(key, Condition::None)
+    }
+
+    /// Adds a delete. The whole batch has no effect unless `condition` holds.
+    pub fn delete_if(mut self, key: impl Into<Bytes>, condition: Condition) -> Self {
+        self.operations.push(Operation::Delete(v1::DeleteRequest {
+            key: key.into(),
+            precondition: condition.to_proto(),
+        }));
+        self
+    }
+
+    /// Adds a condition on a key that the batch does not write.
+    pub fn check(mut self, key: impl Into<Bytes>, condition: Condition) -> Self {
+        if condition != Condition::None {
+            self.operations.push(Operation::Check(v1::KeyCheck {
+                key: key.into(),
+                precondition: condition.to_proto(),
+            }));
+        }
+        self
+    }
+
+    /// Makes all keys that the batch puts expire together; see [`Client::put_with_ttl`].
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = Some(ttl);
+        self
+    }
+
+    fn puts(&self) -> impl Iterator<Item = &v1::PutRequest> {
+        self.operations.iter().filter_map(|operation| match operation {
+            Operation::Put(put) => Some(put),
+            _ => None,
+        })
+    }
+
+    fn to_request(&self, lease: i64) -> v1::BatchWriteRequest {
+        let operations = self.operations.iter().cloned().map(|operation| {
+            let operation = Some(match operation {
+                Operation::Put(put) => Operation::Put(v1::PutRequest { lease, ..put }),
+                other => other,
+            });
+            v1::BatchOperation { operation }
+        });
+        v1::BatchWriteRequest {
+            operations: operations.collect(),
+        }
+    }
+}
+
+/// Result of [`Client::batch_write`]. A failed condition is reported here, not as an error.
+#[derive(Clone, Debug)]
+pub struct BatchResult {
+    /// The member that responded, its leader, and the store's revision after the batch, which is the
+    /// `mod_revision` of each key that it put.
+    pub header: v1::ResponseHeader,
+    /// Whether all conditions held. If not, nothing was changed.
+    pub succeeded: bool,
+    /// Number of keys that existed and were deleted.
+    pub deleted: u64,
+}
 
 impl Client {
-    /// Writes many keys, in batches of concurrent puts. If a key occurs more than once, its last value wins.
-    /// Unlike [`Client::transaction`], this is not atomic.
+    /// Returns the values of up to 128 keys (kvd's `--max-txn-ops`) at one revision, in the order of `keys`.
     ///
     /// # Errors
     ///
-    /// [`ClientError::Incomplete`] after the first batch in which a put fails. Its cause is the error of that
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`], as for all [reads](ClientError#reads).
+    pub async fn batch_get(
+        &self,
+        keys: impl IntoIterator<Item = impl Into<Bytes>>,
+    ) -> Result<Vec<Option<Bytes>>, ClientError> {
+        let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
+        let request = v1::BatchGetRequest {
+            keys: keys.clone(),
+            ..v1::BatchGetRequest::default()
+        };
+        let (_, rows) = self.batch_get_with(request).await?;
+        let mut rows = rows.into_iter().peekable();
+        let value_of = |key| rows.next_if(|row| row.key == key).map(|row| row.value);
+        Ok(keys.into_iter().map(value_of).collect())
+    }
+
+    /// Like [`Client::batch_get`], with all options of the call. Returns the keys that exist, with their
+    /// metadata.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`] or [`ClientError::Refused`], as for all [reads](ClientError#reads).
+    pub async fn batch_get_with(
+        &self,
+        request: v1::BatchGetRequest,
+    ) -> Result<(v1::ResponseHeader, Vec<v1::Row>), ClientError> {
+        let kind = read_kind(request.consistency());
+        let (header, response) = self.call_kv(kind, KvServiceMethods::BATCH_GET, request).await?;
+        Ok((header, response.rows))
+    }
+
+    /// Applies a batch atomically if all of its conditions hold; see [`BatchResult::succeeded`].
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
+    /// [writes](ClientError#writes).
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// use nezha_client::{Condition, WriteBatch};
+    ///
+    /// # async fn example(client: nezha_client::Client) -> Result<(), nezha_client::ClientError> {
+    /// let batch = WriteBatch::new()
+    ///     .put_if("models/8", "weights", Condition::Absent)
+    ///     .put("latest", "8")
+    ///     .delete("models/7");
+    /// let published = client.batch_write(batch).await?.succeeded;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn batch_write(&self, batch: WriteBatch) -> Result<BatchResult, ClientError> {
+        let write = |lease| {
+            self.call_kv(
+                CallKind::Write,
+                KvServiceMethods::BATCH_WRITE,
+                batch.to_request(lease),
+            )
+        };
+        let keys = batch.puts().count();
+        let (header, response) = match batch.ttl {
+            Some(ttl) if keys > 0 => {
+                let bytes = batch.puts().map(|put| put.key.len() + put.value.len()).sum();
+                self.write_with_ttl(ttl, keys, bytes, write).await?
+            }
+            _ => write(0).await?,
+        };
+        Ok(BatchResult {
+            header,
+            succeeded: response.succeeded,
+            deleted: response.deleted,
+        })
+    }
+
+    /// Deletes all keys that start with `prefix` atomically, and returns their number.
+    ///
+    /// If their values exceed the history's size limit, the delete cannot be undone, and it drops the history
+    /// of all other keys too.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
+    /// [writes](ClientError#writes). The call is refused with `INVALID_RANGE` if the prefix is empty, and
+    /// with `LIMIT_EXCEEDED` beyond a million keys.
+    pub async fn delete_prefix(&self, prefix: impl Into<Bytes>) -> Result<u64, ClientError> {
+        self.delete_selected(v1::DeleteRangeRequest {
+            prefix: prefix.into(),
+            ..v1::DeleteRangeRequest::default()
+        })
+        .await
+    }
+
+    /// Like [`Client::delete_prefix`], for a range such as `"a".."c"`. An empty bound is open.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Client::delete_prefix`]. Both bounds must not be empty at once: `"\0"..""` selects all keys.
+    pub async fn delete_between(&self, keys: Range<impl Into<Bytes>>) -> Result<u64, ClientError> {
+        self.delete_selected(v1::DeleteRangeRequest {
+            start: keys.start.into(),
+            end: keys.end.into(),
+            ..v1::DeleteRangeRequest::default()
+        })
+        .await
+    }
+
+    async fn delete_selected(&self, request: v1::DeleteRangeRequest) -> Result<u64, ClientError> {
+        let deleting = self.call_kv(CallKind::Write, KvServiceMethods::DELETE_RANGE, request);
+        Ok(deleting.await?.1.deleted)
+    }
+
+    /// Writes many keys, in rounds of concurrent puts. If a key occurs more than once, its last value wins.
+    /// Unlike [`Client::batch_write`], this is not atomic.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Incomplete`] after the first round in which a put fails. Its cause is the error of that
     /// [write](ClientError#writes).
     ///
     /// # Examples
@@ -40,22 +259,22 @@ impl Client {
         let mut written = 0;
         loop {
             // Concurrent puts of one key could take effect in any order.
-            let mut batch = HashMap::<Bytes, Bytes>::new();
+            let mut round = HashMap::<Bytes, Bytes>::new();
             let mut count = 0;
             let mut bytes = 0;
-            while batch.len() < BATCH_KEYS_MAX
-                && bytes < BATCH_BYTES_MAX
+            while round.len() < ROUND_KEYS_MAX
+                && bytes < ROUND_BYTES_MAX
                 && let Some((key, value)) = pairs.next()
             {
                 let value = value.into();
                 count += 1;
                 bytes += value.len();
-                batch.insert(key.into(), value);
+                round.insert(key.into(), value);
             }
-            if batch.is_empty() {
+            if round.is_empty() {
                 return Ok(());
             }
-            let puts = join_all(batch.into_iter().map(|(key, value)| self.put(key, value)));
+            let puts = join_all(round.into_iter().map(|(key, value)| self.put(key, value)));
             let errors = puts.await.into_iter().filter_map(Result::err);
             // A rejection must not hide an unknown outcome.
             if let Some(cause) =
@@ -69,7 +288,7 @@ impl Client {
     }
 
     /// Returns the values of many keys, in the order of `keys`. Each read is linearizable, but they may see
-    /// different revisions. Use [`Client::transaction`] to read them all at one revision.
+    /// different revisions. Use [`Client::batch_get`] to read them all at one revision.
     ///
     /// # Errors
     ///
@@ -80,8 +299,8 @@ impl Client {
     ) -> Result<Vec<Option<Bytes>>, ClientError> {
         let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
         let mut values = Vec::with_capacity(keys.len());
-        for batch in keys.chunks(BATCH_KEYS_MAX) {
-            let gets = try_join_all(batch.iter().map(|key| self.get(key.clone())));
+        for round in keys.chunks(ROUND_KEYS_MAX) {
+            let gets = try_join_all(round.iter().map(|key| self.get(key.clone())));
             values.extend(gets.await?);
         }
         Ok(values)

@@ -2,7 +2,7 @@
 
 pub(crate) mod auth;
 pub(crate) mod backup;
-mod batch;
+pub(crate) mod batch;
 pub(crate) mod cluster;
 pub(crate) mod history;
 mod import;

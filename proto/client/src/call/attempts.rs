@@ -13,7 +13,7 @@ use tonic::{Response, Status};
 use super::{PreparedAttempt, TOKEN_RETRIES_MAX, full_jitter};
 use crate::connection::Connection;
 use crate::endpoint::Endpoint;
-use crate::retry::{AttemptError, CallKind, classify, needs_new_connection, timeout_error};
+use crate::retry::{AttemptError, CallKind, classify, is_unsupported, needs_new_connection, timeout_error};
 use crate::rpc::Resolvable;
 use crate::{Client, ClientError, EndpointFailure, FailureKind};
 
@@ -93,6 +93,8 @@ struct Call<'a, T> {
     token_retries: Range<u32>,
     /// The longest pause that a server has requested in this round.
     pause: Duration,
+    /// The refusal of a member that is too old for this call. During an upgrade, another one may serve it.
+    unsupported: Option<ClientError>,
 }
 
 impl<'a, T> Call<'a, T> {
@@ -118,6 +120,7 @@ impl<'a, T> Call<'a, T> {
             sent_requests: 0,
             token_retries: 0..TOKEN_RETRIES_MAX,
             pause: Duration::ZERO,
+            unsupported: None,
         }
     }
 
@@ -133,7 +136,7 @@ impl<'a, T> Call<'a, T> {
 
     /// Returns the endpoint of the next attempt. Backs off after a round in which all endpoints have failed.
     ///
-    /// Errors: `Unavailable` at the deadline.
+    /// Errors: `Unavailable` at the deadline; `Refused` if no reachable member supports the call.
     async fn next_endpoint(&mut self) -> Result<Arc<Endpoint>, ClientError> {
         let options = &self.client.inner.options;
         let pool = &self.client.inner.pool;
@@ -149,6 +152,11 @@ impl<'a, T> Call<'a, T> {
                 return Ok(endpoint);
             }
             let is_unreachable = |failure: &EndpointFailure| failure.kind == FailureKind::Unreachable;
+            if let Some(refusal) = self.unsupported.take()
+                && self.failures.iter().all(is_unreachable)
+            {
+                return Err(refusal);
+            }
             if !pool.knows_cluster_id() && self.failures.iter().all(is_unreachable) {
                 (options.on_unreachable)(&self.failures);
             }
@@ -304,6 +312,11 @@ impl<'a, T> Call<'a, T> {
     /// Records the error of an attempt, and follows its hints. Errors: this error, if it is final.
     fn record_error(&mut self, endpoint: &Arc<Endpoint>, error: AttemptError) -> Result<(), ClientError> {
         match error {
+            AttemptError::Final(error) if error.api_error().is_some_and(is_unsupported) => {
+                self.failures.retain(|old| old.endpoint != endpoint.address());
+                self.unsupported = Some(error);
+                Ok(())
+            }
             AttemptError::Final(error) => Err(error),
             AttemptError::Retryable {
                 kind,

@@ -58,7 +58,21 @@ impl Client {
         Ok(response.downcast())
     }
 
-    /// As [`Client::call_unary`], for responses whose header names the leader. Its writes have no ids.
+    /// As [`Client::call_unary`], for responses whose header names the leader.
+    pub(crate) async fn call_kv<Q: Message + 'static, A: Message + Default + Clone + HasHeader + 'static>(
+        &self,
+        kind: CallKind,
+        method: Method<Q, A>,
+        request: Q,
+    ) -> Result<(ResponseHeader, A), ClientError> {
+        let request = UnaryRequest::new(method, request);
+        let write = (kind == CallKind::Write).then(|| request.resolvable());
+        let (endpoint, response) = self.call_any(kind, request, write, None).await?;
+        let mut response = response.downcast();
+        Ok((self.take_header(&endpoint, &mut response)?, response))
+    }
+
+    /// As [`Client::call_kv`], for methods whose writes have no ids.
     pub(crate) async fn call_with_header<
         Q: Message + 'static,
         A: Message + Default + Clone + HasHeader + 'static,

@@ -118,6 +118,20 @@ async fn another_program_at_the_address_of_the_leader_fails_no_call() {
 }
 
 #[tokio::test]
+async fn a_call_that_one_member_is_too_old_for_goes_to_the_others() {
+    let old = Server::with_put(respond(|_, _| Err(Status::unimplemented("")))).await;
+    let new = Server::with_put(respond(|_, _| Ok(written("")))).await;
+    // Each client starts at a random endpoint.
+    while old.puts() == 0 {
+        put_at(&[&old.endpoint, &new.endpoint]).await.unwrap();
+    }
+    let error = put_at(&[&old.endpoint, &closed_endpoint().await])
+        .await
+        .unwrap_err();
+    assert!(matches!(error, ClientError::Refused { .. }), "{error}");
+}
+
+#[tokio::test]
 async fn retries_during_an_election() {
     let put = respond(|nth, _| {
         if nth < 4 {

@@ -41,7 +41,7 @@ fn body(account: &Account, kind: BodyKind, bytes: &[u8], frame_bytes: usize, end
         kind,
         message_bytes_max: 20 << 20,
         too_large: |actual, limit| errors::value_too_large(actual as usize, limit as usize),
-        is_txn: false,
+        lists: None,
         needs_permit: true,
     };
     let inner = Body::new(StreamBody::new(frames));
@@ -212,7 +212,7 @@ async fn a_transaction_is_expensive_only_if_it_has_many_fields() {
         let message = [prefix(txn.len() as u32), txn].concat();
         for frame_bytes in [3, 16 << 10, message.len()] {
             let mut body = body(&account(), BodyKind::Unary, &message, frame_bytes, true);
-            body.limit.is_txn = true;
+            body.limit.lists = Some(&nezha_api::field_count::TXN);
             assert!(all(&mut body).await.unwrap() == message);
             assert_eq!(body.slot.is_expensive(), is_expensive, "frames of {frame_bytes}");
         }

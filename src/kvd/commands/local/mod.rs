@@ -321,7 +321,7 @@ fn start(member: &LocalMember) -> io::Result<(Child, JoinHandle<()>)> {
     let (output, stderr) = io::pipe()?;
     let child = Command::new(std::env::current_exe()?)
         .args(&member.args)
-        .env(SUPERVISED, "1")
+        .env(SUPERVISED, std::process::id().to_string())
         // Only this process receives Ctrl-C, and forwards it once: a second signal would end a node
         // immediately.
         .process_group(0)

@@ -210,6 +210,7 @@ fn check_index(
         let bytes = entry.record_len(&key);
         found.keys += 1;
         found.live_bytes += bytes;
+        found.saved_bytes += (entry.original_len() - entry.stored_len()) as u64;
         if let Err(reason) = check_metadata(&entry, &state) {
             report.problem(
                 dir,
@@ -307,6 +308,13 @@ fn compare_counts(
         let reason = format!(
             "the index has a total of {} live bytes, but contains {}",
             state.live_bytes, found.live_bytes
+        );
+        report.problem(dir, 0, reason);
+    }
+    if state.saved_bytes != found.saved_bytes {
+        let reason = format!(
+            "the index has a total of {} bytes saved by compression, but contains {}",
+            state.saved_bytes, found.saved_bytes
         );
         report.problem(dir, 0, reason);
     }

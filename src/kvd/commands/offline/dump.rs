@@ -160,7 +160,10 @@ enum Line {
 
         key: String,
         log_index: u64,
+        /// Original length.
         value_bytes: usize,
+        stored_bytes: u32,
+        /// Checksum of the stored bytes.
         value_crc32: String,
     },
     Footer {
@@ -257,11 +260,16 @@ impl fmt::Display for Line {
                 key,
                 log_index,
                 value_bytes,
+                stored_bytes,
                 value_crc32,
             } => {
+                let mut size = format!("{value_bytes} bytes");
+                if *stored_bytes as usize != *value_bytes {
+                    size += &format!(" compressed to {stored_bytes}");
+                }
                 write!(
                     f,
-                    "{offset:>12}     {op} \"{key}\" at {log_index}: {value_bytes} bytes, crc32 {value_crc32}"
+                    "{offset:>12}     {op} \"{key}\" at {log_index}: {size}, crc32 {value_crc32}"
                 )
             }
             Line::Footer {
@@ -438,8 +446,9 @@ fn record_line(at: ValueRef, record: &Record) -> Line {
         op: if record.is_delete { "delete" } else { "put" },
         key: record.key.escape_ascii().to_string(),
         log_index: record.log_index,
-        value_bytes: record.value.len(),
-        value_crc32: format!("{:08x}", crc32fast::hash(&record.value)),
+        value_bytes: record.value.original_len(),
+        stored_bytes: at.stored_len,
+        value_crc32: format!("{:08x}", crc32fast::hash(record.value.stored_bytes())),
     }
 }
 
@@ -454,7 +463,7 @@ fn index_line(item: ScanItem) -> Line {
         },
         ScanItem::Row { key, entry } => Line::Entry {
             key: key.escape_ascii().to_string(),
-            value_bytes: entry.value_len(),
+            value_bytes: entry.original_len(),
             create_revision: entry.create_revision,
             mod_revision: entry.mod_revision,
             version: entry.version,

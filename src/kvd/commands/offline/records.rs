@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::BytesMut;
 use nezha_gc::ValueSegments;
 use nezha_vlog::fs::{File, Fs};
-use nezha_vlog::{SegmentId, ValueRef, decode_record, format, record_len};
+use nezha_vlog::{SegmentId, StoredValue, ValueRef, decode_record, format, record_len};
 
 use super::Problem;
 
@@ -25,11 +25,24 @@ pub(super) struct Records<'a> {
 }
 
 impl Records<'_> {
-    /// Verifies that `at` refers to the record of `key` with `log_index`.
+    /// Verifies that `at` refers to the record of `key` with `log_index`, and that its value can be
+    /// decompressed.
     pub(super) fn verify(&mut self, at: ValueRef, key: &[u8], log_index: u64) -> Result<(), Problem> {
+        let original = self.read(at, key, log_index)?.into_original();
+        original.map(drop).map_err(|reason| Problem {
+            file: match self.values.get(at.segment) {
+                Some(segment) => segment.path().into(),
+                None => format::segment_path(&self.log_dir, at.segment),
+            },
+            offset: at.offset,
+            reason: about(key, reason),
+        })
+    }
+
+    fn read(&mut self, at: ValueRef, key: &[u8], log_index: u64) -> Result<StoredValue, Problem> {
         if !at.segment.is_log() {
             return match self.values.read_value(at, key, log_index) {
-                Ok(_) => Ok(()),
+                Ok(value) => Ok(value),
                 Err(nezha_gc::Error::Corruption { path, offset, reason }) => Err(Problem {
                     file: path,
                     offset,
@@ -48,7 +61,7 @@ impl Records<'_> {
             offset: at.offset,
             reason: about(key, reason),
         };
-        let len = record_len(key.len(), at.value_len as usize);
+        let len = record_len(key.len(), at.stored_len as usize);
         let Some(end) = self.log_ends.get(&at.segment).copied() else {
             return Err(problem("the index refers to a missing segment".to_owned()));
         };
@@ -69,7 +82,14 @@ impl Records<'_> {
                 record.log_index
             )));
         }
-        Ok(())
+        if record.value_ref(at.segment, at.offset) != at {
+            let found = record.value.original_len();
+            return Err(problem(format!(
+                "the value has {found} bytes, but the index states {}",
+                at.original_len
+            )));
+        }
+        Ok(record.value)
     }
 
     fn file(&mut self, segment: SegmentId) -> std::io::Result<Arc<dyn File>> {

@@ -83,6 +83,8 @@ pub struct IndexReport {
     pub inline: u64,
     /// Total size of the records of all keys in bytes.
     pub live_bytes: u64,
+    /// How much larger `live_bytes` would be without compression.
+    pub saved_bytes: u64,
     /// Part of `live_bytes` in log segments.
     pub live_bytes_log: u64,
     /// Part of `live_bytes` in value segments.

@@ -148,7 +148,7 @@ impl Fixture {
             if let nezha_store::index::ScanItem::Row { key, entry } = item
                 && let ValueLocation::At(at) = entry.location
                 && at.segment.is_log() == in_log
-                && at.value_len > 50
+                && at.stored_len > 50
             {
                 found = Some((key, entry, at));
                 return std::ops::ControlFlow::Break(());
@@ -461,7 +461,8 @@ fn a_torn_tail_is_not_corruption_but_a_value_ref_into_it_is() {
         let at = ValueRef {
             segment,
             offset: offset as u64,
-            value_len: 60,
+            stored_len: 60,
+            original_len: 60,
         };
         let entry = Entry {
             log_id: id(140),

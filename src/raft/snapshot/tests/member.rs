@@ -49,12 +49,12 @@ pub(super) enum CorruptField {
 /// Installs into a state machine without Raft.
 struct StateMachineInstaller {
     machine: Arc<tokio::sync::Mutex<StateMachine>>,
-    vote: Vote,
+    vote: Mutex<Vote>,
 }
 
 impl SnapshotInstaller for StateMachineInstaller {
     fn vote(&self) -> Vote {
-        self.vote
+        *self.vote.lock()
     }
 
     fn install(&self, vote: Vote, snapshot: Snapshot) -> BoxFuture<'static, Result<Vote, Status>> {
@@ -113,7 +113,7 @@ impl TestMember {
     ) -> Arc<TestMember> {
         let installer = Arc::new(StateMachineInstaller {
             machine: Arc::new(tokio::sync::Mutex::new(node.machine)),
-            vote: vote(term),
+            vote: Mutex::new(vote(term)),
         });
         let snapshot_receiver = SnapshotReceiver::new(node.store.clone(), installer.clone(), timeouts);
         Arc::new(TestMember {
@@ -126,6 +126,11 @@ impl TestMember {
             connections: AtomicUsize::new(0),
             arrived: Arc::default(),
         })
+    }
+
+    /// Follows the leader of a later term.
+    pub(super) fn follow(&self, term: u64) {
+        *self.installer.vote.lock() = vote(term);
     }
 
     pub(super) fn arrived(&self) -> Vec<Vec<u64>> {

@@ -136,7 +136,10 @@ fn version_message(version: &KeyVersion) -> v1::KeyVersion {
         revision: version.revision,
         time_ms: version.time_ms.unwrap_or(0),
         metadata: version.entry.as_ref().map(metadata),
-        value_bytes: version.entry.as_ref().map_or(0, |entry| entry.value_len() as u64),
+        value_bytes: version
+            .entry
+            .as_ref()
+            .map_or(0, |entry| entry.original_len() as u64),
     }
 }
 

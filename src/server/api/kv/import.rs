@@ -8,6 +8,7 @@ use nezha_api::import::KeysHash;
 use nezha_api::v1::{ImportRequest, ImportResponse, ImportStep};
 use nezha_store::system::auth::{COST_MAX, check_import};
 use nezha_store::{StoreError, SuperVersion, command};
+use nezha_vlog::StoredValue;
 use nezha_vlog::format::BODY_LEN_MAX;
 
 use super::{KvHandler, validate};
@@ -121,7 +122,7 @@ fn read_back(super_version: &SuperVersion, keys: Vec<Bytes>) -> Result<Bytes, St
         if let Some(entry) = entry {
             // `read_local` would take the value from the entry cache, and decode the whole batch for it.
             let value = match super_version.read_record(&entry, &key)? {
-                Some(record) => record.slice(record.len() - entry.value_len()..),
+                Some(record) => super_version.original(&entry, StoredValue::of_verified(&record))?,
                 None => super_version.read_local(&entry, &key)?,
             };
             hash.add(&entry.key_value(key, value));

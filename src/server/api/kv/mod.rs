@@ -21,6 +21,7 @@ use crate::node_state::{Readiness, Responder, TokenKeys};
 
 pub use index_lookups::IndexLookups;
 pub use read::{KeyRead, TryRead};
+pub use scan::to_row;
 pub use write::{delete_response, put_response};
 
 /// Reads and writes the keys of this node. The caller has routed the call.

@@ -20,7 +20,7 @@ pub fn metadata(entry: &IndexEntry) -> KeyMetadata {
         mod_revision: entry.mod_revision,
         version: entry.version,
         lease: entry.lease,
-        value_bytes: Some(entry.value_len() as u64),
+        value_bytes: Some(entry.original_len() as u64),
     }
 }
 
@@ -126,7 +126,7 @@ impl KvHandler {
                 None,
             )));
         }
-        let bytes = entry.value_len() as u64;
+        let bytes = entry.original_len() as u64;
         let mut permit = None;
         if bytes > uncounted_bytes_max {
             permit = account.try_acquire(Purpose::Response, bytes);
@@ -162,7 +162,7 @@ impl KvHandler {
         if request.keys_only {
             return Ok(KeyRead::found(revision, metadata, Bytes::new(), None));
         }
-        let bytes = entry.value_len() as u64;
+        let bytes = entry.original_len() as u64;
         let mut permit = None;
         if bytes > uncounted_bytes_max {
             permit = Some(call.reserve(bytes).await?);

@@ -3,6 +3,9 @@
 //!
 //! A scan holds its cursor and three messages in memory: one being built, one queued, and one being sent.
 //! Messages are about `scan_chunk_bytes` each, and a larger value gets its own message and permit.
+//!
+//! A scan that fits into one message is read on the async worker for as long as its rows are in memory. At
+//! the first miss, it continues on a blocking thread, like a longer one.
 
 use std::sync::Arc;
 
@@ -13,9 +16,9 @@ use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::{KeyValue, RangeRequest, RangeResponse};
 use nezha_api::v1::{KeyMetadata, Row, ScanRequest, ScanResponse};
 use nezha_connection::memory::{Account, Permit, Purpose, grpc_body};
-use nezha_store::index::ScanRange;
+use nezha_store::index::{IndexError, ScanRange};
 use nezha_store::txn::{CountCache, RangeError, check_revision, key_range};
-use nezha_store::{Cursor, KeyScan, PinRevoked, PinnedView, ReaderPin, Rest, StoreError, SuperVersion};
+use nezha_store::{Cursor, KeyScan, Loaded, PinRevoked, PinnedView, ReaderPin, Rest, SuperVersion};
 use nezha_support::panics::spawn_isolated;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
@@ -173,10 +176,7 @@ impl KvHandler {
         queue: &mpsc::Sender<Vec<MessagePart>>,
         sent_key: &mut Bytes,
     ) -> Result<(), CallError> {
-        let kv = self.clone();
-        let account = call.account.clone();
-        let start = move |is_canceled: &dyn Fn() -> bool| RunningScan::start(kv, account, plan, is_canceled);
-        let mut scan = self.readers.run_reserved(start).await??;
+        let mut scan = self.read_first_message(plan, call).await?;
         loop {
             if let Some(message) = scan.message.take() {
                 // The caller notices if the client has disconnected.
@@ -197,14 +197,43 @@ impl KvHandler {
             let next = move |is_canceled: &dyn Fn() -> bool| {
                 let _long_value = long_value;
                 planted!("scan-two-revisions" => scan.continue_in_newest_state());
-                scan.read_message(is_canceled).map(|()| scan)
+                scan.read_message(usize::MAX, is_canceled).map(|()| scan)
             };
             scan = self.readers.run_reserved(next).await??;
         }
     }
+
+    /// Pins the state, and reads the first message unless it needs a permit.
+    async fn read_first_message(
+        self: &Arc<Self>,
+        plan: ScanPlan,
+        call: &CallContext,
+    ) -> Result<RunningScan, CallError> {
+        let (kv, account) = (self.clone(), call.account.clone());
+        let turn = self.readers.turn(call).await;
+        let view = match turn {
+            Some(_) => PinnedView::of_nonblocking(plan.super_version.clone()),
+            None => Err(IndexError::WouldBlock),
+        };
+        if let Err(IndexError::WouldBlock) = view {
+            drop(turn);
+            let read = move |is_canceled: &dyn Fn() -> bool| {
+                let view = PinnedView::of(plan.super_version.clone());
+                RunningScan::new(kv, account, plan, view)?.read_first_message(is_canceled)
+            };
+            return self.readers.run_reserved(read).await?;
+        }
+        let mut scan = RunningScan::new(kv, account, plan, view)?;
+        if scan.try_read_short()? {
+            return Ok(scan);
+        }
+        drop(turn);
+        let read = move |is_canceled: &dyn Fn() -> bool| scan.read_first_message(is_canceled);
+        self.readers.run_reserved(read).await?
+    }
 }
 
-/// A scan between two messages. Its methods block.
+/// A scan between two messages.
 struct RunningScan {
     kv: Arc<KvHandler>,
     account: Account,
@@ -237,45 +266,77 @@ impl ScanPlan {
 }
 
 impl RunningScan {
-    /// Pins the state, and reads the first message unless it needs a permit.
-    fn start(
+    fn new(
         kv: Arc<KvHandler>,
         account: Account,
         plan: ScanPlan,
-        is_canceled: &dyn Fn() -> bool,
+        view: Result<PinnedView, IndexError>,
     ) -> Result<Self, CallError> {
-        let failed = |error: StoreError| kv.responder.store_error(&error);
-        let view = PinnedView::of(plan.super_version.clone()).map_err(|error| failed(error.into()))?;
-        let view = Arc::new(view);
+        let view = Arc::new(view.map_err(|error| kv.responder.store_error(&error.into()))?);
         let revision = check_revision(plan.options.revision, view.view().state()).map_err(refusal_error)?;
-        let mut cursor = plan.cursor(view.clone(), revision);
-        let mut scan = Self {
-            rest: cursor.rest(is_canceled).map_err(failed)?,
+        Ok(Self {
+            cursor: plan.cursor(view.clone(), revision),
             last_key: plan.options.resume_key.clone(),
             kv,
             account,
             plan,
             view,
             revision,
-            cursor,
             message: None,
+            rest: Rest::Rows { value_len: 0 },
             rows: 0,
-        };
-        if !matches!(scan.rest, Rest::Rows { value_len } if value_len > scan.kv.scan_chunk_bytes) {
-            scan.read_message(is_canceled)?;
-        }
-        Ok(scan)
+        })
     }
 
-    fn read_message(&mut self, is_canceled: &dyn Fn() -> bool) -> Result<(), CallError> {
+    /// Reads the whole scan if it fits into one message and is in memory. Returns whether it has. Never
+    /// blocks.
+    fn try_read_short(&mut self) -> Result<bool, CallError> {
+        let loaded = self.cursor.try_load(self.kv.scan_chunk_bytes);
+        let Some(Loaded { bytes, rest }) = loaded.map_err(|error| self.kv.responder.store_error(&error))?
+        else {
+            return Ok(false);
+        };
+        // A `RangeStream` also counts the keys beyond its limit.
+        if self.plan.range_stream.is_some() && rest == Rest::BeyondLimit {
+            return Ok(false);
+        }
+        self.read_message(bytes as usize, &|| false).map(|()| true)
+    }
+
+    /// Reads the first message unless it needs a permit. Blocking.
+    fn read_first_message(mut self, is_canceled: &dyn Fn() -> bool) -> Result<Self, CallError> {
+        // The values may be in memory although the index was not.
+        if !self.cursor.has_all_keys() {
+            let keys = self.cursor.read_keys(is_canceled);
+            keys.map_err(|error| self.kv.responder.store_error(&error.into()))?;
+            if self.cursor.has_all_keys() && self.try_read_short()? {
+                return Ok(self);
+            }
+        }
+        let rest = self.cursor.rest(is_canceled);
+        self.rest = rest.map_err(|error| self.kv.responder.store_error(&error))?;
+        if !matches!(self.rest, Rest::Rows { value_len } if value_len > self.kv.scan_chunk_bytes) {
+            self.read_message(usize::MAX, is_canceled)?;
+        }
+        Ok(self)
+    }
+
+    /// Encodes the next rows, of at most `expected_bytes`. Blocking, unless the cursor has loaded them.
+    fn read_message(
+        &mut self,
+        expected_bytes: usize,
+        is_canceled: &dyn Fn() -> bool,
+    ) -> Result<(), CallError> {
         // Copies a small value while it is still in the processor cache.
-        let mut rows = ChunkEncoder::new(usize::MAX, COPIED_BYTES_MAX);
+        let mut rows = ChunkEncoder::new(expected_bytes, COPIED_BYTES_MAX);
         let mut shared_bytes = 0;
+        // Cloning each key would cost an allocation.
+        let mut last_key = self.last_key.to_vec();
         let rest = self
             .cursor
             .read_piece(self.kv.scan_chunk_bytes, is_canceled, |pair, value_bytes| {
                 self.rows += 1;
-                self.last_key = pair.key.clone();
+                pair.key[..].clone_into(&mut last_key);
                 if pair.value.len() > COPIED_BYTES_MAX {
                     shared_bytes = READ_BYTES_MAX;
                 }
@@ -284,6 +345,7 @@ impl RunningScan {
                     None => rows.field(ROWS_FIELD, to_row(pair, value_bytes)),
                 }
             });
+        self.last_key = last_key.into();
         self.rest = rest.map_err(|error| self.kv.responder.store_error(&error))?;
         let done = !matches!(self.rest, Rest::Rows { .. });
         let more = self.rest == Rest::BeyondLimit;
@@ -333,7 +395,8 @@ impl RunningScan {
     }
 }
 
-fn to_row(pair: KeyValue, value_bytes: u64) -> Row {
+/// Converts a key to its `nezha.v1` form. `value_bytes` is the size of its value, even if that was not read.
+pub fn to_row(pair: KeyValue, value_bytes: u64) -> Row {
     let metadata = KeyMetadata {
         create_revision: pair.create_revision.cast_unsigned(),
         mod_revision: pair.mod_revision.cast_unsigned(),

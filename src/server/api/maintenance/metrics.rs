@@ -234,6 +234,16 @@ impl MaintenanceHandler {
         );
         to.gauge("nezha_keys", "Number of keys.", state.keys);
         to.gauge(
+            "nezha_data_original_bytes",
+            "Size of the current keys and values with their record headers, before compression.",
+            state.original_bytes(),
+        );
+        to.gauge(
+            "nezha_data_stored_bytes",
+            "Size of the current keys and values with their record headers, after compression.",
+            state.live_bytes,
+        );
+        to.gauge(
             "etcd_mvcc_db_total_size_in_bytes",
             "Disk space that the data directory uses.",
             disk_bytes,

@@ -32,7 +32,10 @@ use crate::api::readers::Readers;
 use crate::gate::Gate;
 use crate::gate::call_context::CallContext;
 use crate::logging;
-use crate::metrics::{PUT_BYTES, disk_writes::written_bytes};
+use crate::metrics::{
+    PUT_BYTES,
+    disk_writes::{includes_log, written_bytes},
+};
 use crate::node_state::{Readiness, Responder};
 use crate::tasks::certificate_expiry::Certificates;
 use crate::tasks::compactor::Compactor;
@@ -93,7 +96,14 @@ impl MaintenanceHandler {
         let deadline = call.deadline.min(Instant::now() + SERVICE_WAIT);
         self.readiness.wait_known_revision(call.deadline).await?;
         let service = if request.check_service {
-            self.check_service(deadline, call.account.clone()).await
+            let checked = self.check_service(deadline, call.account.clone()).await;
+            StatusResponse {
+                // Only on request, because members also call each other: these counters belong to the real
+                // process, and would make a simulation nondeterministic.
+                written_bytes: written_bytes().filter(includes_log),
+                put_bytes: Some(PUT_BYTES.get()),
+                ..checked
+            }
         } else {
             StatusResponse {
                 slow_commit: self.slow_commit(),
@@ -150,6 +160,7 @@ impl MaintenanceHandler {
             feature_level_max: nezha_store::index::feature_level::supported(),
             keys: state.keys,
             live_bytes: state.live_bytes,
+            original_bytes: state.original_bytes(),
             disk_bytes,
             disk_free_bytes: disk.free,
             // In this order: a scrub that has ended has set its marks.
@@ -160,13 +171,6 @@ impl MaintenanceHandler {
             uptime_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
             clock_ms: self.store.executor().clock_ms(),
             importing: self.store.system().is_importing(),
-            // Only on request, because members also call each other: these counters belong to the real
-            // process, and would make a simulation nondeterministic.
-            written_bytes: request.check_service.then(written_bytes).flatten(),
-            put_bytes: request.check_service.then(|| PUT_BYTES.get()),
-            read_error: service.read_error,
-            write_error: service.write_error,
-            slow_commit: service.slow_commit,
             inconsistency: self
                 .store
                 .marks()
@@ -188,6 +192,7 @@ impl MaintenanceHandler {
             unreachable_names,
             disk_low: self.disk_low(&other_files),
             warnings: self.warnings(&disk).await,
+            ..service
         })
     }
 

@@ -183,7 +183,7 @@ impl Reader {
         (request.method.row().paths[0], authorization.flatten())
     }
 
-    /// Proposes a put or a delete. Starts a task only if the write must wait for space.
+    /// Proposes a put or a delete. Starts a task only if the write must wait for space or for compression.
     async fn propose(
         &self,
         command: impl FnOnce(&CallContext) -> Result<Command, CallError>,
@@ -210,7 +210,7 @@ impl Reader {
             Ok(command) => command,
             Err(error) => return responses.send(QueuedResponse::new(slot, Err(error))),
         };
-        let has_space = proposer.has_space(&command);
+        let is_ready = proposer.is_ready_for(&command);
         let proposing = proposer.propose(command, call, move |result| {
             let result = result.and_then(|result| result.map_err(refusal_error));
             let respond = move |result: Result<CommandResult, CallError>| {
@@ -234,7 +234,7 @@ impl Reader {
                 )
             });
         });
-        if has_space {
+        if is_ready {
             proposing.await;
         } else {
             spawn_isolated(proposing);

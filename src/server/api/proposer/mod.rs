@@ -1,5 +1,6 @@
 //! Proposes commands for all handlers, once there is enough disk space and memory for them.
 
+mod compressor;
 mod key_holds;
 
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use nezha_config::Config;
 use nezha_connection::memory::{Limit, Slot};
 use nezha_raft::{RaftWriter, WriteError};
 use nezha_store::txn::{CommandResult, Refusal};
-use nezha_store::{ApplyResult, PendingWrite, SpaceUser, SystemCache, WriteSize};
+use nezha_store::{ApplyResult, Executor, PendingWrite, SpaceUser, SystemCache, WriteSize};
 use nezha_vlog::Command;
 use nezha_watch::WatchHub;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
@@ -22,6 +23,7 @@ use crate::gate::refusal::refusal_error;
 use crate::metrics::{PROPOSALS_FAILED, PROPOSALS_PENDING};
 use crate::node_state::Responder;
 use crate::space::{WriteController, WriteStallCause};
+use compressor::Compressor;
 use key_holds::KeyHolds;
 
 /// Added to the size of each proposal, in bytes.
@@ -39,6 +41,7 @@ pub struct Proposer {
     write_controller: Arc<WriteController>,
     #[cfg_attr(not(feature = "testing"), expect(dead_code, reason = "for a planted bug"))]
     watch_hub: Arc<WatchHub>,
+    compressor: Compressor,
     /// Maximum wait for disk space, or for earlier proposals.
     admission_timeout: Duration,
     values_bytes_max: u64,
@@ -65,6 +68,7 @@ impl Proposer {
         raft: Arc<RaftWriter>,
         write_controller: Arc<WriteController>,
         watch_hub: Arc<WatchHub>,
+        executor: Executor,
     ) -> Self {
         Self {
             responder,
@@ -72,6 +76,7 @@ impl Proposer {
             raft,
             write_controller,
             watch_hub,
+            compressor: Compressor::new(config, executor),
             admission_timeout: config.admission_timeout,
             values_bytes_max: config.values_bytes_max,
             proposals: [(); 2].map(|()| Arc::new(Semaphore::new(config.values_bytes_max as usize))),
@@ -79,8 +84,8 @@ impl Proposer {
         }
     }
 
-    /// Proposes `command` when there is disk space for it, and calls `done` with the result, or with an error
-    /// if there was no space in time. `done` runs on a task of Raft and must not block.
+    /// Compresses `command`, proposes it when there is disk space for it, and calls `done` with the result,
+    /// or with an error if there was no space in time. `done` runs on a task of Raft and must not block.
     ///
     /// The bytes of the call remain counted until the outcome is known, even if the caller has stopped
     /// waiting. (I12)
@@ -90,6 +95,15 @@ impl Proposer {
         call: CallContext,
         done: impl FnOnce(Result<ApplyResult, CallError>) + Send + 'static,
     ) {
+        // This comes first, because the disk budget counts stored bytes.
+        let (level, until) = (self.raft.feature_level(), self.admission_deadline(&call));
+        let compressing = self
+            .compressor
+            .compress(command, level, &call.account.limits, until);
+        let command = match compressing.await {
+            Ok(command) => command,
+            Err(error) => return done(Err(error)),
+        };
         let disk_space = match self.space_for(&command, &call).await {
             Ok(pending) => pending,
             Err(error) => return done(Err(error)),
@@ -252,10 +266,12 @@ impl Proposer {
         admitted.map_err(|cause| self.no_space(cause))
     }
 
-    /// Whether a write can be proposed now without waiting for space.
-    pub(crate) fn has_space(&self, command: &Command) -> bool {
-        self.write_controller
-            .admits_now(WriteSize::of(command).bytes(), space_user(command))
+    /// Whether a write can be proposed now, without waiting for space or for its compression.
+    pub(crate) fn is_ready_for(&self, command: &Command) -> bool {
+        !self.compressor.may_wait(command)
+            && self
+                .write_controller
+                .admits_now(WriteSize::of(command).bytes(), space_user(command))
     }
 
     fn no_space(&self, cause: WriteStallCause) -> CallError {

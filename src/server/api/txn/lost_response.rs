@@ -11,6 +11,7 @@ use nezha_connection::memory::{Admitted, Reply};
 use nezha_store::txn::{DetachedResult, RangeMemory};
 use prost::Message;
 
+use super::batch::{batch_write_response, delete_range_response};
 use super::{Failure, TxnHandler};
 use crate::api::kv::{delete_response, put_response};
 use crate::gate::call_context::CallContext;
@@ -27,7 +28,11 @@ impl ResponseBuilder for TxnHandler {
         Box::pin(async move {
             if matches!(
                 kind,
-                ResponseKind::EtcdPut | ResponseKind::DeleteRange | ResponseKind::Txn
+                ResponseKind::EtcdPut
+                    | ResponseKind::DeleteRange
+                    | ResponseKind::Txn
+                    | ResponseKind::BatchWrite
+                    | ResponseKind::KvDeleteRange
             ) {
                 return self.encode_txn(kind, detached, call).await;
             }
@@ -72,6 +77,7 @@ impl TxnHandler {
         let result = result
             .map_err(|failure| self.call_error(failure))?
             .ok_or_else(compacted)?;
+        let kv_header = self.responder.header(result.revision);
         let Admitted(txn, permit) = self.txn_response(result, Some(keys), call).await?;
         let TxnResponse { header, .. } = txn;
         let only = || txn.responses.first().and_then(|only| only.response.clone());
@@ -83,6 +89,8 @@ impl TxnHandler {
                 DeleteRangeResponse { header, ..delete }.encode_to_vec()
             }
             (ResponseKind::Txn, _) => txn.encode_to_vec(),
+            (ResponseKind::BatchWrite, _) => batch_write_response(kv_header, &txn).encode_to_vec(),
+            (ResponseKind::KvDeleteRange, _) => delete_range_response(kv_header, &txn).encode_to_vec(),
             _ => {
                 return Err(errors::invalid_request(
                     "method",

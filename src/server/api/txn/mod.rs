@@ -1,8 +1,10 @@
 //! Serves transactions for both APIs, including etcd's Range, Put and DeleteRange, which are treated as
-//! single-operation transactions.
+//! single-operation transactions, and the batches of `KvService`.
 //!
 //! This module validates requests, bounds their memory and builds the responses; `store/txn/` evaluates them.
 
+pub(crate) mod batch;
+mod cached;
 mod lost_response;
 mod prefetch;
 mod read;
@@ -314,7 +316,7 @@ impl TxnHandler {
         let read = move || super_version.index().multi_get_meta(&keys);
         let metas = self.readers.run(&call, read).await?;
         let metas = metas.map_err(|error| self.responder.store_error(&error.into()))?;
-        let bytes = metas.iter().flatten().map(|meta| meta.value_len as u64).sum();
+        let bytes = metas.iter().flatten().map(|meta| meta.original_len as u64).sum();
         if bytes > BODY_LEN_MAX {
             return Err(self.call_error(Failure::Prepare(PrepareError::TooLarge)));
         }

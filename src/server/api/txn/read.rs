@@ -3,13 +3,12 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::range_request::{SortOrder, SortTarget};
 use nezha_api::etcd::request_op::Request as TxnOperation;
 use nezha_api::etcd::response_op::Response as OperationResponse;
 use nezha_api::etcd::{RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse};
-use nezha_connection::memory::{Account, Admitted, Permit, Purpose, Reply, UNCOUNTED_BYTES_MAX};
+use nezha_connection::memory::{Admitted, Permit, Purpose, Reply};
 use nezha_store::SuperVersion;
 use nezha_store::txn::{self, CommandResult, CountCache, RANGES_BYTES_MAX, RangeError, RangeMemory, Refusal};
 use tonic::Code;
@@ -36,7 +35,7 @@ pub enum TxnReply<A> {
 }
 
 /// Whether the response with `result` is streamed. `keys` counts its keys.
-fn is_large(result: &CommandResult, keys: &Permit) -> bool {
+pub(super) fn is_large(result: &CommandResult, keys: &Permit) -> bool {
     // The first check avoids a pass over many keys.
     keys.bytes() > WHOLE_BYTES_MAX || ResponseSize::of(&result.txn).total() > WHOLE_BYTES_MAX
 }
@@ -58,7 +57,7 @@ fn has_nested(txn: &TxnRequest) -> bool {
 }
 
 /// Returns a hash of the reads of a transaction.
-fn hash_reads(txn: &TxnRequest) -> u64 {
+pub(super) fn hash_reads(txn: &TxnRequest) -> u64 {
     let mut hasher = DefaultHasher::new();
     reads(txn).hash(&mut hasher);
     hasher.finish()
@@ -86,14 +85,21 @@ impl TxnHandler {
         // As in etcd, except within a transaction.
         request.revision = request.revision.max(0);
         let is_range = !request.range_end.is_empty();
+        let cached = self.try_read_range(&request, &call).await?;
         let txn = unconditional_txn([TxnOperation::RequestRange(request)]);
         let hash = hash_reads(&txn);
         reject_first_retry(&call, hash)?;
-        let (result, keys) = self.read_keys(txn, &call).await?;
+        let (mut result, keys) = match cached {
+            Some(cached) => cached,
+            None => self.read_keys(txn, &call).await?,
+        };
         if is_range && is_large(&result, &keys) {
             return Ok(TxnReply::Streamed(
                 self.stream(result, keys, ResponseType::Range, hash, call).await?,
             ));
+        }
+        if is_range && let Some(response) = self.try_range_response(&mut result, &call).await {
+            return Ok(TxnReply::Whole(response));
         }
         self.range_response(result, keys, &call)
             .await
@@ -171,47 +177,6 @@ impl TxnHandler {
         } else {
             TxnReply::Whole(self.txn_response(result, Some(keys), &call).await?)
         })
-    }
-
-    /// Reads a single key, if this member has its index entry and its value in memory.
-    fn try_read_key(
-        &self,
-        request: &RangeRequest,
-        account: &Account,
-    ) -> Result<Option<Admitted<RangeResponse>>, CallError> {
-        if !request.range_end.is_empty() || request.revision > 0 || txn::has_filters(request) {
-            return Ok(None);
-        }
-        let super_version = self.store.super_version();
-        let found = super_version.index().try_get_at_revision(&request.key);
-        let Some((revision, entry)) = found.map_err(|error| self.responder.store_error(&error.into()))?
-        else {
-            return Ok(None);
-        };
-        let mut response = RangeResponse {
-            header: Some(self.responder.etcd_header(revision)),
-            count: i64::from(entry.is_some()),
-            ..RangeResponse::default()
-        };
-        let mut permit = None;
-        if let Some(entry) = entry.filter(|_| !request.count_only) {
-            let mut value = Bytes::new();
-            if !request.keys_only {
-                if entry.value_len() as u64 > UNCOUNTED_BYTES_MAX {
-                    permit = account.try_acquire(Purpose::Response, entry.value_len() as u64);
-                    if permit.is_none() {
-                        return Ok(None);
-                    }
-                }
-                let read = super_version.try_read(&entry, &request.key);
-                match read.map_err(|error| self.responder.store_error(&error))? {
-                    Some(read) => value = read,
-                    None => return Ok(None),
-                }
-            }
-            response.kvs.push(entry.key_value(request.key.clone(), value));
-        }
-        Ok(Some(Admitted(response, permit)))
     }
 
     /// Reads the keys of a transaction that only reads, after its read point. Also returns their permit.

@@ -25,7 +25,7 @@ pub(super) const ONE_ROW: u64 = 0;
 #[derive(Default)]
 pub(super) struct ResponseSize {
     /// Keys with their index entries.
-    pairs: u64,
+    pub(super) pairs: u64,
     values: u64,
 }
 
@@ -60,7 +60,7 @@ impl ResponseSize {
         if !keys_only {
             self.values += pairs
                 .iter()
-                .map(|(_, entry)| entry.value_len() as u64)
+                .map(|(_, entry)| entry.original_len() as u64)
                 .sum::<u64>();
         }
     }

@@ -11,6 +11,7 @@ use nezha_api::chunks::{CHUNK_BYTES, ChunkEncoder};
 use nezha_api::codec::field_len;
 use nezha_api::errors::{self, CallError, Reason};
 use nezha_api::etcd::{RangeResponse, ResponseHeader, TxnResponse};
+use nezha_api::v1::BatchGetResponse;
 use nezha_connection::memory::{ExpiredRead, Permit, Purpose, RESPONSE_BYTES_MAX, ResponseWriter};
 use nezha_store::txn::{CommandResult, OperationResult, RangeRead, RangeResult, pair_bytes};
 use nezha_store::{Cursor, PinHandle, PinRevoked, ReaderPin, Rest, StoreError, SuperVersion};
@@ -23,6 +24,7 @@ use tonic::{Code, Status};
 
 use super::TxnHandler;
 use super::response::{ONE_ROW, inner_header};
+use crate::api::kv::to_row;
 use crate::api::readers::revoked_error;
 use crate::gate::call_context::CallContext;
 
@@ -32,9 +34,10 @@ const RESPONSE_OVERHEAD_BYTES: u64 = 1 << 20;
 /// A read counts as the retry of an expired one if it arrives within this time after the reset.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
-// Numbers of fields: `kvs` of `RangeResponse`, `responses` of `TxnResponse`, and `response_range` of
-// `ResponseOp`.
+// Numbers of fields: `kvs` of `RangeResponse`, `rows` of `BatchGetResponse`, `responses` of `TxnResponse`,
+// and `response_range` of `ResponseOp`.
 const KVS_FIELD: u32 = 2;
+const ROWS_FIELD: u32 = 2;
 const RESPONSES_FIELD: u32 = 3;
 const RESPONSE_RANGE_FIELD: u32 = 1;
 
@@ -45,6 +48,55 @@ pub(super) enum ResponseType {
     Range,
     /// `TxnResponse`.
     Txn,
+    /// `BatchGetResponse`, which has the keys of all ranges in one list.
+    BatchGet,
+}
+
+impl ResponseType {
+    /// Returns the encoded fields before and after the keys of a range, which take `kvs_len` bytes.
+    fn fields_around(
+        self,
+        range: &RangeResult,
+        header: ResponseHeader,
+        kvs_len: usize,
+    ) -> (Vec<u8>, Vec<u8>) {
+        if self == ResponseType::BatchGet {
+            return Default::default();
+        }
+        let first_fields = RangeResponse {
+            header: Some(header),
+            ..RangeResponse::default()
+        };
+        let last_fields = RangeResponse {
+            more: range.more,
+            count: range.count.cast_signed(),
+            ..RangeResponse::default()
+        };
+        let mut before = Vec::new();
+        let after = last_fields.encode_to_vec();
+        if self == ResponseType::Txn {
+            let range_len = first_fields.encoded_len() + kvs_len + after.len();
+            for (field, len) in [
+                (RESPONSES_FIELD, field_len(range_len)),
+                (RESPONSE_RANGE_FIELD, range_len),
+            ] {
+                encoding::encode_key(field, WireType::LengthDelimited, &mut before);
+                encoding::encode_varint(len as u64, &mut before);
+            }
+        }
+        first_fields.encode_raw(&mut before);
+        (before, after)
+    }
+
+    /// Encodes the next keys of `pairs` with their values. Blocking.
+    fn encode_piece(self, pairs: &mut Cursor, bytes_max: u64) -> Result<(Vec<Bytes>, Rest), StoreError> {
+        let mut piece = ChunkEncoder::new(CHUNK_BYTES, CHUNK_BYTES);
+        let rest = pairs.read_piece(bytes_max, &|| false, |pair, value_len| match self {
+            ResponseType::Range | ResponseType::Txn => piece.field(KVS_FIELD, pair),
+            ResponseType::BatchGet => piece.field(ROWS_FIELD, to_row(pair, value_len)),
+        })?;
+        Ok((piece.finish(), rest))
+    }
 }
 
 /// Rejects the first retry of an expired read. Go's gRPC library repeats a call after a reset only once, and
@@ -91,12 +143,32 @@ impl TxnHandler {
         // The request is no longer in memory. Writes and a graceful stop wait for its permit.
         call.permit = None;
         let header = self.responder.etcd_header(result.revision);
+        let head = match response_type {
+            ResponseType::Range => Vec::new(),
+            ResponseType::Txn => TxnResponse {
+                header: Some(header),
+                succeeded: result.txn.succeeded,
+                responses: Vec::new(),
+            }
+            .encode_to_vec(),
+            ResponseType::BatchGet => BatchGetResponse {
+                header: Some(self.responder.header(result.revision)),
+                rows: Vec::new(),
+            }
+            .encode_to_vec(),
+        };
         // Runs on a blocking thread, because a million keys would delay Raft.
-        let layout = move || (ResponseLayout::new(result, pin, header, response_type), keys);
+        let layout = move || {
+            (
+                ResponseLayout::new(result, pin, head, header, response_type),
+                keys,
+            )
+        };
         let (layout, keys) = self.readers.run(&call, layout).await?;
         if layout.len > RESPONSE_BYTES_MAX {
             let text = format!(
-                "response too large: {} bytes, limit {RESPONSE_BYTES_MAX}; use `limit` or `keys_only`",
+                "response too large: {} bytes, limit {RESPONSE_BYTES_MAX}; read fewer keys, or use \
+                 `keys_only`",
                 layout.len
             );
             return Err(errors::refused(Reason::LimitExceeded, &text));
@@ -164,16 +236,18 @@ impl TxnHandler {
         writer.start(layout.len).await?;
         writer.write(&layout.head).await?;
         let mut gets = layout.gets;
+        let format = layout.response_type;
         for range in layout.ranges {
             writer.write(&range.before).await?;
             if let Some(mut pairs) = range.pairs {
                 let mut rest = Rest::Rows { value_len: 0 };
                 while rest != Rest::Nothing {
-                    let writing = self.write_piece(pairs, CHUNK_BYTES as u64, writer, permits.clone(), call);
+                    let writing =
+                        self.write_piece(format, pairs, CHUNK_BYTES as u64, writer, permits.clone(), call);
                     (pairs, rest) = writing.await?;
                 }
             } else {
-                let writing = self.write_piece(gets, ONE_ROW, writer, permits.clone(), call);
+                let writing = self.write_piece(format, gets, ONE_ROW, writer, permits.clone(), call);
                 (gets, _) = writing.await?;
             }
             writer.write(&range.after).await?;
@@ -188,6 +262,7 @@ impl TxnHandler {
     /// Reads and sends the next rows of `pairs`, and returns the cursor.
     async fn write_piece(
         &self,
+        format: ResponseType,
         mut pairs: Cursor,
         bytes_max: u64,
         writer: &mut ResponseWriter,
@@ -195,7 +270,7 @@ impl TxnHandler {
         call: &CallContext,
     ) -> Result<(Cursor, Rest), CallError> {
         // The thread holds the permits, because it continues if the client disconnects.
-        let read = move || (encode_piece(&mut pairs, bytes_max), pairs, permits);
+        let read = move || (format.encode_piece(&mut pairs, bytes_max), pairs, permits);
         let (piece, pairs, _) = self.readers.run(call, read).await?;
         let (chunks, rest) = piece.map_err(|error| self.responder.store_error(&error))?;
         for chunk in chunks {
@@ -212,6 +287,7 @@ impl TxnHandler {
 
 /// The parts of a response, without its values.
 struct ResponseLayout {
+    response_type: ResponseType,
     /// The encoded fields before the first range.
     head: Vec<u8>,
     ranges: Vec<RangeLayout>,
@@ -240,26 +316,20 @@ impl ResponseLayout {
     fn new(
         result: CommandResult,
         pin: ReaderPin,
+        head: Vec<u8>,
         header: ResponseHeader,
         response_type: ResponseType,
     ) -> Self {
-        let head = match response_type {
-            ResponseType::Range => TxnResponse::default(),
-            ResponseType::Txn => TxnResponse {
-                header: Some(header),
-                succeeded: result.txn.succeeded,
-                responses: Vec::new(),
-            },
-        };
         let files = result.super_version.zip(Some(Arc::new(pin)));
         let gets = result.txn.gets();
         let (super_version, gets_pin) = files.clone().filter(|_| !gets.is_empty()).unzip();
         let mut layout = Self {
-            head: head.encode_to_vec(),
+            response_type,
+            len: head.len(),
+            head,
             ranges: Vec::new(),
             gets: Cursor::over_gets(gets, super_version),
             _gets_pin: gets_pin,
-            len: head.encoded_len(),
             pair_bytes: 0,
             largest_value_bytes: 0,
         };
@@ -275,15 +345,9 @@ impl ResponseLayout {
             };
             let header = match response_type {
                 ResponseType::Range => header,
-                ResponseType::Txn => inner_header(revision),
+                ResponseType::Txn | ResponseType::BatchGet => inner_header(revision),
             };
-            layout.add(
-                selected,
-                is_get,
-                header,
-                files.clone().filter(|_| !keys_only),
-                response_type,
-            );
+            layout.add(selected, is_get, header, files.clone().filter(|_| !keys_only));
         }
         layout
     }
@@ -295,38 +359,25 @@ impl ResponseLayout {
         is_get: bool,
         header: ResponseHeader,
         files: Option<(Arc<SuperVersion>, Arc<ReaderPin>)>,
-        response_type: ResponseType,
     ) {
         let (super_version, pin) = files.unzip();
         let mut kvs_len = 0;
         for pair @ (key, entry) in &selected.pairs {
-            let value_len = super_version.as_ref().map_or(0, |_| entry.value_len());
-            kvs_len += field_len(entry.key_value_len(key, value_len));
+            let value_len = super_version.as_ref().map_or(0, |_| entry.original_len());
+            kvs_len += field_len(if self.response_type == ResponseType::BatchGet {
+                let row = to_row(
+                    entry.key_value(key.clone(), Bytes::new()),
+                    entry.original_len() as u64,
+                );
+                // Protobuf omits an empty value.
+                row.encoded_len() + if value_len > 0 { field_len(value_len) } else { 0 }
+            } else {
+                entry.key_value_len(key, value_len)
+            });
             self.pair_bytes += pair_bytes(pair);
             self.largest_value_bytes = self.largest_value_bytes.max(value_len);
         }
-        let first_fields = RangeResponse {
-            header: Some(header),
-            ..RangeResponse::default()
-        };
-        let last_fields = RangeResponse {
-            more: selected.more,
-            count: selected.count.cast_signed(),
-            ..RangeResponse::default()
-        };
-        let mut before = Vec::new();
-        let after = last_fields.encode_to_vec();
-        if response_type == ResponseType::Txn {
-            let range_len = first_fields.encoded_len() + kvs_len + after.len();
-            for (field, len) in [
-                (RESPONSES_FIELD, field_len(range_len)),
-                (RESPONSE_RANGE_FIELD, range_len),
-            ] {
-                encoding::encode_key(field, WireType::LengthDelimited, &mut before);
-                encoding::encode_varint(len as u64, &mut before);
-            }
-        }
-        first_fields.encode_raw(&mut before);
+        let (before, after) = self.response_type.fields_around(&selected, header, kvs_len);
         self.len += before.len() + kvs_len + after.len();
         let pairs = (!is_get).then(|| Cursor::over(selected.pairs, super_version));
         self.ranges.push(RangeLayout {
@@ -336,11 +387,4 @@ impl ResponseLayout {
             after,
         });
     }
-}
-
-/// Encodes the next items of the field `kvs`. Blocking.
-fn encode_piece(pairs: &mut Cursor, bytes_max: u64) -> Result<(Vec<Bytes>, Rest), StoreError> {
-    let mut piece = ChunkEncoder::new(CHUNK_BYTES, CHUNK_BYTES);
-    let rest = pairs.read_piece(bytes_max, &|| false, |pair, _| piece.field(KVS_FIELD, pair))?;
-    Ok((piece.finish(), rest))
 }

@@ -6,17 +6,17 @@ use maud::{Markup, html};
 use super::widgets::{RATIO_BYTES_MIN, bar, fact, note, ratio, size};
 use crate::metrics::disk_writes::DiskWrites;
 
-/// Renders `writes` relative to `put_bytes`, the keys and values that the member has appended to its log.
+/// Renders `writes` relative to `put_bytes`, the keys and values that the member has appended to its log,
+/// before compression.
 pub(super) fn render(writes: Option<DiskWrites>, put_bytes: u64) -> Markup {
     if put_bytes < RATIO_BYTES_MIN {
         return note("Appears once clients have put 1 MiB.");
     }
-    // Every put is written at least once, so a count far below that means that the kernel misses writes.
-    let Some(writes) = writes.filter(|writes| writes.log >= put_bytes / 2) else {
+    let Some(writes) = writes else {
         return note("Unknown, because the kernel does not count the writes to this file system.");
     };
     let parts = [
-        ("log", writes.log, "log", "keys, values and headers"),
+        ("log", writes.log, "log", "keys, compressed values and headers"),
         (
             "padding",
             writes.padding,
@@ -69,7 +69,7 @@ mod tests {
         ] {
             assert!(page.contains(text), "{text}: {page}");
         }
-        let on_tmpfs = render(Some(DiskWrites::default()), 100 << 20).into_string();
+        let on_tmpfs = render(None, 100 << 20).into_string();
         assert!(on_tmpfs.contains("Unknown"), "{on_tmpfs}");
     }
 }

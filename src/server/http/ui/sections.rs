@@ -96,6 +96,10 @@ fn member(member: &MemberReport, report: &Report, has_link: bool) -> Markup {
                     (fact("Keys", number(status.keys)))
                     (fact("Uptime", duration(status.uptime_ms)))
                 }
+                p.ends {
+                    span { b { (size(status.data_bytes())) } " of data" }
+                    span { b { (size(status.live_bytes)) } " compressed" }
+                }
                 (bar(&[("live", used)], used.saturating_add(free)))
                 p.ends { span { b { (size(used)) } " on disk" } span { b { (size(free)) } " free" } }
             } @else if is_unstarted {

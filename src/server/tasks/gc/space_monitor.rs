@@ -15,7 +15,8 @@ use crate::space::catch_up_controller::{CatchUpController, CatchUpInputs};
 const ROLE_INTERVAL: Duration = Duration::from_millis(100);
 
 impl GcWorker {
-    /// Repeats the decisions of the policy, and sets the rate of catch-up. Runs until the runtime ends.
+    /// Repeats the decisions of the policy, sets the rate of catch-up, and trims the entry cache. Runs until
+    /// the runtime ends.
     pub(crate) async fn monitor_space(self: Arc<Self>) {
         let mut catch_up_controller = CatchUpController::default();
         loop {
@@ -34,6 +35,7 @@ impl GcWorker {
                 last: self.store.log().last_log_id(),
             });
             self.raft.log_retention().catch_up_limiter().set_rate(rate);
+            self.raft.log_retention().trim_entry_cache();
             sleep(decisions.interval).await;
         }
     }
@@ -194,7 +196,7 @@ impl GcWorker {
             now,
             segments: stats.segments,
             usage: stats.usage,
-            active_garbage_bytes: stats.active_garbage_bytes,
+            active: stats.active,
             obsolete_bytes: stats.obsolete_bytes,
             pinned_index_bytes: self.store.reader().index().space().pinned_bytes,
             data_bytes: applied.live_bytes,

@@ -1,7 +1,7 @@
 //! Reports the state of GC and the files it manages, for `kvctl gc status`.
 
 use nezha_api::v1::{GcDebt, GcJob, GcLevel, GcPin, GcSpace, GcStatusResponse, HistoryStatus};
-use nezha_gc::plan::{Background, SegmentStat, debt};
+use nezha_gc::plan::{SegmentStat, debt};
 use nezha_gc::policy::{CatchUp, Decisions, LogHolder};
 use nezha_store::history::HistoryReader;
 use nezha_store::{PinnedBy, StoreError, StoreStats};
@@ -18,7 +18,7 @@ impl GcWorker {
             segments: stats,
             usage,
             history_value_bytes,
-            active_bytes,
+            active,
             ..
         } = self.store.segment_stats(decisions.purge_point.index)?;
         let history = self.store.reader().index().with_view(|view| {
@@ -63,11 +63,12 @@ impl GcWorker {
             |stat: &&SegmentStat| !stat.eligible || decisions.waits_for_reader && stat.garbage_bytes() > 0;
         let pins = stats.iter().filter(is_pinned).map(pin).collect();
         let settings = &self.settings;
-        let mut debt = debt(&stats, usage, &settings.limits);
+        let for_scans = settings.limits.for_scans(usage, decisions.mean_write_rate());
+        let mut worst_debt = debt(&stats, usage, &for_scans);
         if settings.is_automatic
-            && let Some(background) = Background::new(&stats, usage, &settings.limits, settings.memory_bytes)
+            && let Some(for_background) = settings.limits.for_background(usage, settings.memory_bytes)
         {
-            debt = debt.worst(background.debt());
+            worst_debt = worst_debt.worst(debt(&stats, usage, &for_background));
         }
         let index_bytes = self.store.disk_usage().index_bytes()?;
         let state = self.state();
@@ -79,7 +80,7 @@ impl GcWorker {
             header: None,
             name: String::new(),
             index_bytes,
-            active_bytes: Some(active_bytes),
+            active_bytes: Some(active.map_or(0, |active| active.bytes)),
             automatic: self.settings.is_automatic,
             paused: state.paused,
             requested: state.is_requested(),
@@ -95,10 +96,10 @@ impl GcWorker {
             last_error: state.last_error.clone().unwrap_or_default(),
             space: Some(self.space_status(&decisions)),
             debt: Some(GcDebt {
-                l0_bytes: debt.l0_bytes,
-                l0_bytes_max: debt.l0_bytes_max,
-                overlap: debt.overlap,
-                overlap_max: debt.overlap_max,
+                l0_bytes: worst_debt.l0_bytes,
+                l0_bytes_max: worst_debt.l0_bytes_max,
+                overlap: worst_debt.overlap,
+                overlap_max: worst_debt.overlap_max,
             }),
         })
     }

@@ -12,7 +12,8 @@ fn at() -> IndexEntry {
     let location = ValueLocation::At(ValueRef {
         segment,
         offset: 0x0102,
-        value_len: 0x0a0b,
+        stored_len: 0x0a0b,
+        original_len: 0x0a0b,
     });
     IndexEntry {
         location,
@@ -22,6 +23,16 @@ fn at() -> IndexEntry {
         lease: 17,
         log_index: 9,
     }
+}
+
+fn compressed() -> IndexEntry {
+    let location = ValueLocation::At(ValueRef {
+        segment: SegmentId::new(3),
+        offset: 0x0102,
+        stored_len: 0x0a0b,
+        original_len: 0x4000,
+    });
+    IndexEntry { location, ..at() }
 }
 
 fn inline() -> IndexEntry {
@@ -53,6 +64,7 @@ fn state() -> AppliedState {
         max_node_id: 3,
         keys: 4,
         live_bytes: 500,
+        saved_bytes: 0,
         next_value_segment: crate::index::FIRST_VALUE_SEGMENT,
         feature_level: 6,
         history: HistoryState {
@@ -71,6 +83,7 @@ fn state() -> AppliedState {
 #[test]
 fn golden_bytes() {
     assert_eq!(hex(&encode_entry(&at())), "2405070209110382028b14");
+    assert_eq!(hex(&encode_entry(&compressed())), "2c05070209110382028b14808001");
     assert_eq!(hex(&encode_entry(&inline())), "2101010102616263");
     assert_eq!(hex(&system_key(b"\x02k")), "03026b");
     assert_eq!(
@@ -98,8 +111,29 @@ fn golden_bytes() {
 }
 
 #[test]
+fn saved_bytes_extend_the_protobuf_message_of_the_state() {
+    let state = AppliedState {
+        saved_bytes: 9,
+        ..state()
+    };
+    let encoded = encode_state(&state);
+    assert!(hex(&encoded).ends_with(concat!("11000000", "08011002180320042a0408051006", "a00609")));
+    assert_eq!(
+        decode_state(Some(&encoded), Some(&encode_membership(&state))),
+        Ok(state)
+    );
+}
+
+#[test]
+fn an_inline_value_cannot_be_compressed() {
+    let mut encoded = encode_entry(&inline());
+    encoded[0] |= COMPRESSED;
+    assert!(decode_entry(&encoded).is_err());
+}
+
+#[test]
 fn round_trips() {
-    for entry in [at(), inline()] {
+    for entry in [at(), compressed(), inline()] {
         assert_eq!(decode_entry(&encode_entry(&entry)), Ok(entry));
     }
     assert_eq!(
@@ -117,9 +151,10 @@ fn round_trips() {
 
 #[test]
 fn every_truncation_is_rejected() {
-    let entry = encode_entry(&at());
-    for len in 0..entry.len() {
-        assert!(decode_entry(&entry[..len]).is_err(), "entry of {len} bytes");
+    for entry in [at(), compressed()].map(|entry| encode_entry(&entry)) {
+        for len in 0..entry.len() {
+            assert!(decode_entry(&entry[..len]).is_err(), "entry of {len} bytes");
+        }
     }
     let encoded = encode_state(&state());
     for len in 0..encoded.len() {

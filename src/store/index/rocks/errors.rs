@@ -18,6 +18,10 @@ pub(super) fn decode_error(dir: &Path, error: DecodeError) -> IndexError {
 
 /// Converts an error of RocksDB during `op`.
 pub(super) fn engine_error(op: &'static str, dir: &Path, error: &rocksdb::Error) -> IndexError {
+    // Only calls that must not block return this.
+    if error.kind() == ErrorKind::Incomplete {
+        return IndexError::WouldBlock;
+    }
     let dir = dir.to_path_buf();
     let detail = error.to_string();
     // The name of the manifest in RocksDB's file CURRENT has no checksum.

@@ -27,7 +27,7 @@ use bytes::Bytes;
 use nezha_vlog::fs::OsFs;
 use nezha_vlog::{LogId, SegmentId};
 use parking_lot::{Mutex, MutexGuard};
-use rocksdb::{ColumnFamilyDescriptor, DB, ErrorKind, FlushOptions, IteratorMode, ReadOptions, ReadTier};
+use rocksdb::{ColumnFamilyDescriptor, DB, FlushOptions, IteratorMode, ReadOptions};
 
 use super::format::{self, DecodeError};
 use super::live_bytes::LiveBytes;
@@ -41,6 +41,7 @@ use crate::index::feature_level;
 use errors::{decode_error, engine_error};
 use garbage::Garbage;
 use space::{Space, unmeasured};
+pub use view::memory_only_reads;
 use view::{RocksView, decode_entry};
 
 const FAMILY: &str = "default";
@@ -145,13 +146,11 @@ impl RocksIndex {
             applied: state.applied,
             live: live.clone(),
         };
-        let mut in_memory = ReadOptions::default();
-        in_memory.set_read_tier(ReadTier::BlockCache);
         Ok(RocksIndex {
             db,
             options,
             garbage: Garbage::new(&state),
-            in_memory,
+            in_memory: memory_only_reads(),
             space,
             reads: AtomicU64::new(0),
             misses: AtomicU64::new(0),
@@ -168,12 +167,22 @@ impl RocksIndex {
         })
     }
 
-    /// Converts an error. RocksDB returns `Incomplete` from a call that must not block, but would have to. A
-    /// wait for disk space blocks too.
+    /// Takes a RocksDB snapshot, and reads its applied state with `options`.
+    fn view_with(&self, options: fn() -> ReadOptions) -> Result<Box<dyn IndexView + '_>, IndexError> {
+        let rocks_snapshot = self.db.snapshot();
+        let state = read_state(&self.dir, |key| rocks_snapshot.get_opt(key, options()))?;
+        Ok(Box::new(RocksView {
+            db: &self.db,
+            skips: &self.garbage.skips,
+            dir: &self.dir,
+            history_rows: Mutex::default(),
+            rocks_snapshot,
+            state,
+        }))
+    }
+
+    /// Converts the error of a write. Waiting for disk space would block.
     fn error(&self, op: &'static str, error: &rocksdb::Error, may_block: bool) -> IndexError {
-        if !may_block && error.kind() == ErrorKind::Incomplete {
-            return IndexError::WouldBlock;
-        }
         match engine_error(op, &self.dir, error) {
             IndexError::NoSpace { .. } if !may_block => IndexError::WouldBlock,
             other => other,
@@ -235,14 +244,14 @@ fn check_format(db: &DB, dir: &Path) -> Result<Content, IndexError> {
 impl NonBlockingIndex for RocksIndex {
     fn get_nonblocking(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError> {
         let found = self.db.get_pinned_opt(format::user_key(key), &self.in_memory);
-        let found = found.map_err(|error| self.error("get", &error, false))?;
+        let found = found.map_err(|error| engine_error("get", &self.dir, &error))?;
         found.map(|bytes| decode_entry(&self.dir, &bytes)).transpose()
     }
 
     fn system_row_nonblocking(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError> {
         let found = self.db.get_opt(format::system_key(key), &self.in_memory);
         Ok(found
-            .map_err(|error| self.error("get", &error, false))?
+            .map_err(|error| engine_error("get", &self.dir, &error))?
             .map(Bytes::from))
     }
 
@@ -366,16 +375,11 @@ impl Index for RocksIndex {
     }
 
     fn view(&self) -> Result<Box<dyn IndexView + '_>, IndexError> {
-        let rocks_snapshot = self.db.snapshot();
-        let state = read_state(&self.dir, |key| rocks_snapshot.get(key))?;
-        Ok(Box::new(RocksView {
-            db: &self.db,
-            skips: &self.garbage.skips,
-            dir: &self.dir,
-            history_rows: Mutex::default(),
-            rocks_snapshot,
-            state,
-        }))
+        self.view_with(ReadOptions::default)
+    }
+
+    fn view_nonblocking(&self) -> Result<Box<dyn IndexView + '_>, IndexError> {
+        self.view_with(memory_only_reads)
     }
 
     fn flush(&self) -> Result<Option<LogId>, IndexError> {

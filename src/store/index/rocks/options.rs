@@ -1,8 +1,8 @@
 //! RocksDB settings for the index: many small entries, no write-ahead log, bounded memory.
 
 use rocksdb::{
-    BlockBasedOptions, BlockBasedTablePinningTier, Cache, DB, DBCompressionType, InfoLogger, LogLevel,
-    LruCacheOptions, Options,
+    BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache, DB, DBCompressionType,
+    InfoLogger, LogLevel, Options,
 };
 
 use crate::data_dir::FileBudget;
@@ -16,6 +16,10 @@ pub(super) const DENSE_TOMBSTONES: usize = 512;
 const COMPACTION_FILES_MAX: u64 = 12;
 /// Number of table files in the level into which level 0 is compacted.
 const BASE_LEVEL_FILES: u64 = 4;
+
+/// Size of one partition of a table's block index, in bytes. With keys of the maximum size, that index takes
+/// half of the file, and the top level that lists its partitions is a sixteenth of that: 2 MiB.
+const INDEX_PARTITION_BYTES: usize = 128 << 10;
 
 /// The sizes that a small disk lowers, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,8 +60,8 @@ impl Sizes {
 
 /// Settings of the RocksDB index. On a small disk, memtables and table files are smaller than stated here.
 ///
-/// Memory: at most `write_buffer_bytes * write_buffers + block_cache_bytes`, or more if the index and filter
-/// blocks of all files do not fit into the cache.
+/// Memory: at most `write_buffer_bytes * write_buffers + block_cache_bytes`, plus the blocks being read, or
+/// more if the Bloom filters alone exceed the cache.
 #[derive(Debug, Clone)]
 pub struct RocksOptions {
     /// Size of one memtable. Small memtables stay in the processor cache, which makes inserts faster. Bytes;
@@ -69,8 +73,8 @@ pub struct RocksOptions {
     /// Maximum number of memtables, including the active one. When all are full, writes wait for a flush.
     /// Default 24; 2 to 64.
     pub write_buffers: i32,
-    /// Cache of data, index and filter blocks. Bytes; default 64 MiB; 1 MiB and up, or 0 for none. Index and
-    /// filter blocks stay in memory even if they exceed it: about 2 bytes for each key.
+    /// Cache of data, index and filter blocks. Bytes; default 64 MiB; 1 MiB and up, or 0 for none. Filters
+    /// take 1.25 bytes of it per key, and are never evicted.
     pub block_cache_bytes: usize,
     /// Size of a data block: about 100 entries, so that a lookup reads little. Bytes; default 8 KiB;
     /// 1 KiB to 1 MiB.
@@ -122,11 +126,14 @@ impl RocksOptions {
             table.disable_cache();
         } else {
             table.set_block_cache(&block_cache(self.block_cache_bytes));
-            // Count index and filter blocks as part of the cache, but never evict them: a lookup would have
-            // to read megabytes. Partitioned blocks would be evicted in small parts, but they make each
-            // lookup 1.3 to 1.5 times as expensive.
+            // Pinned index blocks would grow with the length of the keys, whatever the size of the cache, so
+            // they are evictable, and partitioned to make a miss cheap. Filters stay pinned and whole: they
+            // are small, every put probes several, and a scrub would not verify their partitions.
             table.set_cache_index_and_filter_blocks(true);
             table.set_unpartitioned_pinning_tier(BlockBasedTablePinningTier::All);
+            table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+            table.set_metadata_block_size(INDEX_PARTITION_BYTES);
+            table.set_top_level_index_pinning_tier(BlockBasedTablePinningTier::None);
         }
         if self.bloom_bits_per_key > 0.0 {
             table.set_bloom_filter(self.bloom_bits_per_key, false);
@@ -167,6 +174,8 @@ impl RocksOptions {
         options.set_bytes_per_sync(1 << 20);
         // A read that must not block fails with `Incomplete` instead of opening a table file.
         options.set_max_open_files(FileBudget::of_process().index.map_or(-1, i32::from));
+        // Opening a level 0 table reads its whole block index into a buffer outside of the cache.
+        options.set_max_file_opening_threads(2);
         // With the default of 64 shards, a shard would close files long before the limit.
         options.set_table_cache_num_shard_bits(2);
         // By default, the manifest grows by 4 MiB at a time, and up to 1 GiB.
@@ -188,43 +197,44 @@ impl RocksOptions {
     }
 }
 
-/// Minimum size of a shard of the block cache, in bytes.
-const SHARD_BYTES_MIN: usize = 16 << 20;
-
-/// Creates a RocksDB block cache of `bytes` with few shards.
+/// Creates a RocksDB block cache of `bytes`.
 ///
-/// A block that is larger than its shard is evicted immediately. By default, RocksDB divides 64 MiB into 64
-/// shards: the filter of a table with a million keys did not fit, and each lookup read it again.
+/// Every lookup fetches index blocks from the cache, for which an LRU cache would take a lock. The clock
+/// cache also has shards of at least 32 MiB, so the largest blocks fit into one.
 pub fn block_cache(bytes: usize) -> Cache {
-    let mut options = LruCacheOptions::default();
-    options.set_capacity(bytes);
-    options.set_num_shard_bits(shard_bits(bytes));
-    Cache::new_lru_cache_opts(&options)
-}
-
-/// Returns the binary logarithm of the number of shards: at most 64 shards.
-fn shard_bits(bytes: usize) -> i32 {
-    let shards = (bytes / SHARD_BYTES_MIN).clamp(1, 64);
-    shards.ilog2() as i32
+    // Without an estimate of the block size, the cache's table grows as needed.
+    Cache::new_hyper_clock_cache(bytes, 0)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Regression: a filter did not fit into its shard of the cache, and each lookup read it again.
+    /// Regression: index blocks were pinned, and long keys with shared prefixes made them as large as the
+    /// keys themselves.
     #[test]
-    fn largest_filter_fits_into_a_shard() {
-        let options = RocksOptions::default();
-        // Minimum size of a record in a table file: a key of one byte, and its overhead.
-        let keys = options.table_bytes / 24;
-        let filter = keys as f64 * options.bloom_bits_per_key / 8.0;
-        let shard = options.block_cache_bytes >> shard_bits(options.block_cache_bytes);
-        assert!(
-            shard as f64 > 4.0 * filter,
-            "{shard} bytes for a filter of {filter}"
-        );
-        assert_eq!((shard_bits(1 << 20), shard_bits(16 << 30)), (0, 6));
+    fn long_keys_stay_within_the_cache() {
+        const CACHE_BYTES: u64 = 2 << 20;
+        const KEY_BYTES: usize = 8000;
+        let dir = tempfile::tempdir().unwrap();
+        let settings = RocksOptions {
+            block_cache_bytes: CACHE_BYTES as usize,
+            ..RocksOptions::default()
+        };
+        let mut options = settings.build();
+        options.create_if_missing(true);
+        let db = DB::open(&options, dir.path()).unwrap();
+        // Each eight keys differ only in their last byte, so RocksDB cannot shorten them in its index.
+        let keys = || (0..1024).map(|n| format!("{:x<KEY_BYTES$}{}", n / 8, n % 8));
+        keys().for_each(|key| db.put(key, b"value").unwrap());
+        db.flush().unwrap();
+        keys().for_each(|key| assert!(db.get(key).unwrap().is_some()));
+
+        let property = |name: &str| db.property_int_value(name).unwrap().unwrap();
+        let used = property("rocksdb.block-cache-usage");
+        assert!(used <= CACHE_BYTES * 11 / 10, "{used} bytes in the cache");
+        let pinned = property("rocksdb.block-cache-pinned-usage");
+        assert!(pinned < KEY_BYTES as u64, "{pinned} bytes pinned");
     }
 
     /// Regression: the cache kept the blocks of deleted table files, and grew to several times the index.

@@ -21,7 +21,8 @@ const READAHEAD_BYTES: usize = 512 << 10;
 const EIO_RETRY_DELAY: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
 
 impl RocksIndex {
-    /// Memory: the index and filter blocks of all files, about 2 bytes for each key.
+    /// Memory: the filters and top-level index blocks of all files. That is about 2 bytes for each short key,
+    /// and up to 1/32 of the files for the longest keys.
     pub(super) fn verify_files(
         &self,
         start: &[u8],

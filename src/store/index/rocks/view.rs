@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rocksdb::{DB, DBRawIterator, PerfContext, PerfMetric, ReadOptions};
+use rocksdb::{DB, DBRawIterator, PerfContext, PerfMetric, ReadOptions, ReadTier};
 
 use super::errors::{decode_error, engine_error};
 use crate::index::format;
@@ -16,6 +16,19 @@ use crate::index::{AppliedState, IndexEntry, IndexError, IndexView, RowVisitor, 
 /// single keys need, and starts to read ahead.
 pub(super) const LONG_SCAN_ROWS: u64 = 10_000;
 const LONG_SCAN_READAHEAD_BYTES: usize = 256 << 10;
+/// A scan that must not block gives up after this many deleted or overwritten entries in a row.
+const SKIPPED_ENTRIES_MAX: u64 = 16;
+
+/// Returns the options for reads on an async worker, which fail with `Incomplete` instead of waiting for the
+/// disk or stepping over many deleted keys.
+pub fn memory_only_reads() -> ReadOptions {
+    let mut options = ReadOptions::default();
+    options.set_read_tier(ReadTier::BlockCache);
+    options.set_max_skippable_internal_keys(SKIPPED_ENTRIES_MAX);
+    // The last iterator over a compacted table would otherwise delete its file.
+    options.set_background_purge_on_iterator_cleanup(true);
+    options
+}
 
 /// A RocksDB snapshot.
 pub(super) struct RocksView<'a> {
@@ -43,15 +56,13 @@ impl RocksView<'_> {
     fn scan_keys(
         &self,
         range: &ScanRange,
-        fill_cache: bool,
+        options: fn() -> ReadOptions,
         visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
     ) -> Result<(), IndexError> {
         if range.is_empty() {
             return Ok(());
         }
-        let mut options = scan_options(range);
-        options.fill_cache(fill_cache);
-        let mut rows = self.rocks_snapshot.raw_iterator_opt(options);
+        let mut rows = self.rocks_snapshot.raw_iterator_opt(bounded(options(), range));
         if range.reverse {
             rows.seek_to_last();
         } else {
@@ -64,7 +75,7 @@ impl RocksView<'_> {
             visited += 1;
             if visited == LONG_SCAN_ROWS {
                 let at = key.to_vec();
-                let mut options = scan_options(range);
+                let mut options = bounded(options(), range);
                 options.fill_cache(false);
                 options.set_readahead_size(LONG_SCAN_READAHEAD_BYTES);
                 rows = self.rocks_snapshot.raw_iterator_opt(options);
@@ -105,7 +116,15 @@ impl IndexView for RocksView<'_> {
         range: &ScanRange,
         visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
     ) -> Result<(), IndexError> {
-        self.count_skips(|| self.scan_keys(range, true, visit))
+        self.count_skips(|| self.scan_keys(range, ReadOptions::default, visit))
+    }
+
+    fn scan_nonblocking(
+        &self,
+        range: &ScanRange,
+        visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
+    ) -> Result<(), IndexError> {
+        self.count_skips(|| self.scan_keys(range, memory_only_reads, visit))
     }
 
     fn scan_uncached(
@@ -113,7 +132,12 @@ impl IndexView for RocksView<'_> {
         range: &ScanRange,
         visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
     ) -> Result<(), IndexError> {
-        self.count_skips(|| self.scan_keys(range, false, visit))
+        let uncached = || {
+            let mut options = ReadOptions::default();
+            options.fill_cache(false);
+            options
+        };
+        self.count_skips(|| self.scan_keys(range, uncached, visit))
     }
 
     fn system_row(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError> {
@@ -183,8 +207,7 @@ pub(super) fn decode_entry(dir: &Path, bytes: &[u8]) -> Result<IndexEntry, Index
     format::decode_entry(bytes).map_err(|e| decode_error(dir, e))
 }
 
-fn scan_options(range: &ScanRange) -> ReadOptions {
-    let mut options = ReadOptions::default();
+fn bounded(mut options: ReadOptions, range: &ScanRange) -> ReadOptions {
     options.set_iterate_lower_bound(lower_bound(&range.start));
     options.set_iterate_upper_bound(upper_bound(&range.end));
     options
@@ -217,29 +240,82 @@ mod tests {
     use super::*;
     use crate::index::{Index, RocksIndex, RocksOptions, ScanItem, ValueLocation, WriteSet};
 
-    #[test]
-    fn long_scan_visits_each_row_once_and_in_order() {
-        let dir = tempfile::tempdir().unwrap();
-        let index = RocksIndex::open(dir.path(), &RocksOptions::default()).unwrap();
-        let keys: Vec<Bytes> = (0..2 * LONG_SCAN_ROWS + 1)
-            .map(|number| Bytes::from(format!("{number:09}")))
-            .collect();
-        let entry = IndexEntry {
+    fn numbered_keys(count: u64) -> Vec<Bytes> {
+        Vec::from_iter((0..count).map(|number| Bytes::from(format!("{number:09}"))))
+    }
+
+    /// Puts or deletes `keys`.
+    fn write(index: &RocksIndex, keys: &[Bytes], is_put: bool) {
+        let entry = is_put.then_some(IndexEntry {
             location: ValueLocation::Inline(Bytes::from_static(b"value")),
             create_revision: 1,
             mod_revision: 1,
             version: 1,
             lease: 0,
             log_index: 1,
-        };
+        });
         let set = WriteSet {
-            entries: keys
-                .iter()
-                .map(|key| (key.clone(), Some(entry.clone())))
-                .collect(),
+            entries: keys.iter().map(|key| (key.clone(), entry.clone())).collect(),
             ..WriteSet::default()
         };
         index.commit(set).unwrap();
+    }
+
+    /// Returns the keys that a nonblocking scan visits, and whether it has reached the end.
+    fn cached_keys(index: &RocksIndex) -> (Vec<Bytes>, bool) {
+        let mut seen = Vec::new();
+        let view = index.view().unwrap();
+        let result = view.scan_nonblocking(&ScanRange::all(), &mut |key, _| {
+            seen.push(key);
+            ControlFlow::Continue(())
+        });
+        assert!(
+            matches!(result, Ok(()) | Err(IndexError::WouldBlock)),
+            "{result:?}"
+        );
+        (seen, result.is_ok())
+    }
+
+    #[test]
+    fn a_nonblocking_scan_stops_before_an_uncached_block_and_skips_no_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let index = RocksIndex::open(dir.path(), &RocksOptions::default()).unwrap();
+        let keys = numbered_keys(8000);
+        write(&index, &keys, true);
+        drop(index);
+        let index = RocksIndex::open(dir.path(), &RocksOptions::default()).unwrap();
+        // The memtable must not hide the table's missing blocks.
+        write(&index, &keys[7990..], true);
+        index.get(&keys[0]).unwrap();
+        let (seen, is_complete) = cached_keys(&index);
+        assert!(
+            !is_complete && !seen.is_empty() && keys.starts_with(&seen),
+            "{} keys",
+            seen.len()
+        );
+
+        let mut load = |_| ControlFlow::Continue(());
+        index.scan(&ScanRange::all(), &mut load).unwrap();
+        assert!(cached_keys(&index) == (keys, true));
+        assert!(index.view_nonblocking().is_ok());
+    }
+
+    #[test]
+    fn a_nonblocking_scan_stops_before_many_deleted_keys() {
+        let dir = tempfile::tempdir().unwrap();
+        let index = RocksIndex::open(dir.path(), &RocksOptions::default()).unwrap();
+        let keys = numbered_keys(1000);
+        write(&index, &keys, true);
+        write(&index, &keys[10..990], false);
+        assert_eq!(cached_keys(&index), (keys[..10].to_vec(), false));
+    }
+
+    #[test]
+    fn long_scan_visits_each_row_once_and_in_order() {
+        let dir = tempfile::tempdir().unwrap();
+        let index = RocksIndex::open(dir.path(), &RocksOptions::default()).unwrap();
+        let keys = numbered_keys(2 * LONG_SCAN_ROWS + 1);
+        write(&index, &keys, true);
         // From the memtable, then from a table file.
         for _ in 0..2 {
             for reverse in [false, true] {

@@ -30,7 +30,8 @@ fn fill(index: &dyn Index, model: &Model) {
             location: ValueLocation::At(ValueRef {
                 segment: SegmentId::new(1),
                 offset: 0,
-                value_len,
+                stored_len: value_len / 2,
+                original_len: value_len,
             }),
             create_revision: 1,
             mod_revision: 1,

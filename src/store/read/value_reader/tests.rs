@@ -7,6 +7,7 @@ mod callers;
 mod counting_fs;
 mod prefetch;
 mod resources;
+mod short_scans;
 
 use std::ops::ControlFlow;
 
@@ -118,8 +119,7 @@ fn read_all(node: &Fixture, reverse: bool, submit_after: Option<usize>) -> Vec<(
     let mut pushed = Vec::new();
     let mut rows = Vec::new();
     let mut take = |reader: &mut ValueReader| {
-        while let Some(row) = reader.pop().unwrap() {
-            let value = row.value();
+        while let Some((row, value)) = reader.pop_value().unwrap() {
             assert_eq!(
                 row.record,
                 super_version.read_record(&row.entry, &row.key).unwrap()
@@ -244,8 +244,10 @@ fn corruption_fails_only_its_own_row() {
         }
         reader.submit();
         for number in 0..200 {
-            match reader.pop() {
-                Ok(Some(row)) => assert_eq!((&row.key[..], row.value()[0]), (&key(number)[..], number as u8)),
+            match reader.pop_value() {
+                Ok(Some((row, value))) => {
+                    assert_eq!((&row.key[..], value[0]), (&key(number)[..], number as u8))
+                }
                 Err(StoreError::Corruption {
                     file: named, offset, ..
                 }) => assert_eq!((number, &named, offset), (70, &file, at.offset)),

@@ -418,6 +418,7 @@ impl<'a> Replica<'a> {
             space_amplification_max_per_mille: self.rng.random_range(1100..3000),
             space_floor_bytes: 8 * self.profile.log_segment_bytes,
             job_per_mille: self.rng.random_range(20..=500),
+            sorts_in_large_jobs: false,
             job_bytes_max: self.rng.random_range(4 << 10..128 << 10),
             segment_bytes: self.profile.value_segment_bytes,
         };

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use nezha_api::log::request::Request;
 use nezha_api::log::{Operation, Put, SetHistoryLimit, Txn, operation};
-use nezha_vlog::{Command, Entry, LogId, Payload};
+use nezha_vlog::{Codec, Command, Entry, LogId, Payload};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -84,6 +84,8 @@ impl Sequence {
             let payload = match rng.random_range(0..25) {
                 0 => Payload::Blank,
                 1 => Payload::Membership(Bytes::from(vec![rng.random_range(1..9); 3])),
+                2..10 => Payload::Command(encode(&write).compress(Codec::Lz4).seal(index)),
+                10..18 => Payload::Command(encode(&write).compress(Codec::Zstd).seal(index)),
                 _ => Payload::Command(encode(&write).seal(index)),
             };
             sequence.push(Entry { log_id, payload }, write, events);
@@ -206,7 +208,9 @@ fn value(rng: &mut StdRng) -> Bytes {
         _ => rng.random_range(5_000..20_000),
     };
     let mut value = vec![0; len];
-    rng.fill(&mut value[..]);
+    // The remaining zeros make half of the values compressible.
+    let random_len = [len, len, len / 2, len / 100][rng.random_range(0..4)];
+    rng.fill(&mut value[..random_len]);
     value.into()
 }
 

@@ -20,7 +20,7 @@ use rand::rngs::StdRng;
 
 use self::recorder::{Action, Counts, Phase, Step, Target};
 use self::subject::{Installed, Subject, add, write};
-use super::corruption::flip;
+use super::corruption::flip_at;
 use crate::gc::tests::{inputs, job};
 use crate::gc::{GcStep, rewrite};
 use crate::index::{AppliedState, ScanItem, ScanRange};
@@ -346,6 +346,8 @@ fn crash_at_any_step_of_a_snapshot_transfer() {
             sender.fill(4, &mut rng);
             sender.write(&mut rng);
         }
+        // Its record leaves the receiver's last value segment unfinished.
+        sender.put(b"last", &[7; 20]);
         sender.node.purge();
         let at = sender.node.store.log().last_log_id().unwrap();
         receiver.model().new.insert(at.index, sender.model().rows());
@@ -426,7 +428,8 @@ fn crash_at_any_step_of_a_repair() {
             subject.write(&mut rng);
         }
         for key in long_values(&subject).keys() {
-            flip(&subject.recorder.disk, &subject.node, key);
+            // Near the start of the value, which may be compressed to a few bytes.
+            flip_at(&subject.recorder.disk, &subject.node, key, 35);
         }
         subject.node.store.reader().marks().save();
         subject.model().is_corrupt = true;

@@ -5,7 +5,6 @@ use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use nezha_vlog::encode_record;
 use nezha_vlog::format::segment_path;
 use nezha_vlog::fs::{CrashFs, Fs};
 use parking_lot::{Mutex, MutexGuard};
@@ -57,7 +56,9 @@ impl Promised {
     pub fn repair(&self, node: &mut Fixture) {
         scrub_node(node);
         repair_all(node, |key, &IndexEntry { log_index, .. }| {
-            Fetched::Record(encode_record(log_index, key, &self.old[&log_index][key].0))
+            let put = KeyWrite(key.to_vec(), Some(self.old[&log_index][key].0.clone()));
+            let record = put.command().seal(log_index).records().next().unwrap();
+            Fetched::Record(record.value.to_record(log_index, key))
         });
         assert_eq!(
             (scrub_node(node), node.store.reader().marks().is_corrupt()),
@@ -131,6 +132,15 @@ impl Subject {
         write(&mut self.node, &self.model, rng);
     }
 
+    /// Syncs and applies a put.
+    pub fn put(&mut self, key: &[u8], value: &[u8]) {
+        write_key(
+            &mut self.node,
+            &self.model,
+            &KeyWrite(key.to_vec(), Some(value.to_vec())),
+        );
+    }
+
     /// Writes until the log has `segments` segments.
     pub fn fill(&mut self, segments: usize, rng: &mut StdRng) {
         while self.node.store.log().segments().len() < segments {
@@ -148,7 +158,10 @@ impl Subject {
 
 /// Syncs and applies a random write, which counts as acknowledged after the sync.
 pub fn write(node: &mut Fixture, model: &Mutex<Promised>, rng: &mut StdRng) {
-    let write = KeyWrite::random(rng, 6);
+    write_key(node, model, &KeyWrite::random(rng, 6));
+}
+
+fn write_key(node: &mut Fixture, model: &Mutex<Promised>, write: &KeyWrite) {
     let index = node.last() + 1;
     let rows = write.after(lock(model).rows(), index);
     lock(model).history().insert(index, rows);

@@ -25,8 +25,10 @@ use rand::seq::IndexedRandom;
 use crate::harness::random;
 use stage::Stage;
 
-/// Cases that each run includes, because they once stopped the calls of other clients or leaked memory.
-const REGRESSIONS: [&str; 8] = [
+/// Cases that each run includes, because they once stopped the calls of other clients or leaked memory. The
+/// first would do so if a read counted the stored size of its values.
+const REGRESSIONS: [&str; 9] = [
+    "many-calls grpc /nezha.v1.KvService/Get compressed follower",
     "zero-window grpc /grpc.reflection.v1.ServerReflection/ServerReflectionInfo file follower",
     "cancels grpc /v3lockpb.Lock/Lock waiter follower",
     "unread-socket json-http1 /v3/watch idle follower",

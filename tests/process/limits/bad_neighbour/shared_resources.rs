@@ -197,9 +197,11 @@ fn the_threads_of_a_burst_end_although_other_clients_read() {
             tokio::time::sleep(TICK).await;
         }
         burst.shutdown().await;
+        // With a limit, even an empty range is read on a thread.
         let empty = RangeRequest {
             key: "a".into(),
             range_end: "b".into(),
+            limit: 1,
             ..RangeRequest::default()
         };
         while threads() > threads_max {

@@ -13,6 +13,7 @@ use tokio::time::sleep;
 
 use super::Case;
 use super::victim::Victim;
+use crate::harness::random::value_of;
 use crate::operations::monitoring::metric;
 
 const MIB: u64 = 1 << 20;
@@ -31,6 +32,8 @@ const LEASE_BYTES_MAX: u64 = 1 << 10;
 
 /// Number of values of 1 MiB below `large/`: enough for a streamed response.
 const LARGE_VALUES: usize = 8;
+/// Number of values of 1 MiB below `compressed/`. All of them together take about 64 KiB on disk.
+const COMPRESSED_VALUES: usize = 16;
 /// An attack lasts at least for the first time. It continues up to the second one while a member grows.
 const ATTACK_MIN: Duration = Duration::from_millis(1500);
 const ATTACK_MAX: Duration = Duration::from_secs(6);
@@ -74,10 +77,15 @@ impl Stage {
         let anonymous = |node: &mut Node| node.process().anonymous_bytes().unwrap();
         let idle_bytes = cluster.nodes.iter_mut().map(anonymous).collect();
         let conn = cluster.nodes[0].conn();
+        for number in 0..COMPRESSED_VALUES {
+            conn.put_surely(format!("compressed/{number}"), vec![7; MIB as usize])
+                .await;
+        }
         // The last key owns the lock of the neighbour, and leads its election.
         let keys = (0..LARGE_VALUES).map(|n| format!("large/{n}"));
         for key in keys.chain(["neighbour/lock/owner".to_owned()]) {
-            conn.put_surely(key, vec![7; MIB as usize]).await;
+            conn.put_surely(&key, value_of(1, key.as_bytes(), MIB as usize))
+                .await;
         }
         let victims = try_join_all(cluster.nodes.iter().map(Victim::connect))
             .await

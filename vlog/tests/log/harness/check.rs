@@ -1,6 +1,6 @@
 //! Reads a log and compares it with its expected content.
 
-use nezha_vlog::{Command, Entry, Log, Payload, RecoveryCase};
+use nezha_vlog::{Command, Entry, Log, Payload, RecoveryCase, StoredValue, ValueRef};
 
 /// Whether recovery truncates the log in this case.
 pub fn truncates(case: RecoveryCase) -> bool {
@@ -44,9 +44,10 @@ pub fn check_meta(log: &Log, meta: &Entry, entry: &Entry) {
                     (record.is_delete, &record.key),
                     (expected.is_delete, &expected.key)
                 );
-                assert_eq!(record.value_ref.value_len as usize, expected.value.len());
+                let ValueRef { segment, offset, .. } = record.value_ref;
+                assert_eq!(record.value_ref, expected.value_ref(segment, offset));
                 if let Some(inline) = &record.inline {
-                    assert_eq!(*inline, expected.value);
+                    assert_eq!(StoredValue::uncompressed(inline.clone()), expected.value);
                 }
                 let value = log
                     .read_value(record.value_ref, &record.key, entry.log_id.index)

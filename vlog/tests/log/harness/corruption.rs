@@ -203,7 +203,7 @@ fn value_corrupt(history: &mut History, items: &[Item]) {
                 log_id,
                 record,
                 ..
-            } if value_ref.value_len > 0 => {
+            } if value_ref.stored_len > 0 => {
                 let live = history.acked.entries.get(&log_id.index)?;
                 (live.log_id == *log_id).then(|| (log_id.index, (*value_ref, record.clone())))
             }
@@ -218,7 +218,7 @@ fn value_corrupt(history: &mut History, items: &[Item]) {
     let offset = value_ref.offset
         + 24
         + record.key.len() as u64
-        + history.rng.random_range(0..u64::from(value_ref.value_len));
+        + history.rng.random_range(0..u64::from(value_ref.stored_len));
     assert!(fs.flip_bit(
         &segment_path(&history.dir, value_ref.segment),
         offset,

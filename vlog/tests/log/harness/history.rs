@@ -7,7 +7,9 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use nezha_vlog::fs::CrashFs;
-use nezha_vlog::{Command, Entry, Error, Log, LogId, Options, Payload, Seq, SyncCallback, Vote, Writer};
+use nezha_vlog::{
+    Codec, Command, Entry, Error, Log, LogId, Options, Payload, Seq, SyncCallback, Vote, Writer,
+};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -150,6 +152,16 @@ impl History {
         value
     }
 
+    /// Compresses some commands, and leaves most of them large enough to span sectors and fill segments.
+    fn seal(&mut self, command: Command, index: u64) -> Payload {
+        let command = match self.rng.random_range(0..10) {
+            0 => command.compress(Codec::Lz4),
+            1 => command.compress(Codec::Zstd),
+            _ => command,
+        };
+        Payload::Command(command.seal(index))
+    }
+
     fn append(&mut self) {
         let first = match self.submitted.next_index() {
             Some(next) => next,
@@ -170,11 +182,12 @@ impl History {
                     let values: Vec<(Bytes, Bytes)> = (0..self.rng.random_range(0..4))
                         .map(|number| (Bytes::from(format!("key-{number}")), self.value().into()))
                         .collect();
-                    Payload::Command(Command::with_request(b"request", &values).seal(index))
+                    self.seal(Command::with_request(b"request", &values), index)
                 }
                 _ => {
                     let key = format!("key-{}", self.rng.random_range(0..50));
-                    Payload::Command(Command::put(key.as_bytes(), &self.value()).seal(index))
+                    let put = Command::put(key.as_bytes(), &self.value());
+                    self.seal(put, index)
                 }
             };
             entries.push(Entry {

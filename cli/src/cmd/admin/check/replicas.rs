@@ -162,7 +162,7 @@ async fn estimate_bytes(comparer: &Comparer, range: &HashRequest) -> u64 {
     }
     for member in &comparer.members {
         if let Ok((_, status)) = member.client(&comparer.client).status(&member.endpoint).await {
-            return status.live_bytes;
+            return status.data_bytes();
         }
     }
     0

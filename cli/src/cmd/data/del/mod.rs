@@ -1,6 +1,7 @@
 mod parts;
 
 use clap::Args;
+use nezha_api::errors::Reason;
 use nezha_api::etcd::{DeleteRangeRequest, RangeRequest};
 use nezha_api::prefix_range;
 use nezha_api::v1::ScanRequest;
@@ -25,7 +26,8 @@ Examples:
 
 Prints the number of deleted keys. --prefix, --range and --all delete atomically, up to 1,000,000 keys or
 128 MiB of keys; beyond that, they print a warning and delete in several steps. If the history still holds
-the deleted values, they also print an undo command to stderr.
+the deleted values, they also print an undo command to stderr. If the values exceed the history's size
+limit (1 GiB or more by default), they warn that the delete is final and has dropped all earlier history.
 
 As a safeguard, an empty prefix or a range with an empty KEY or END requires --all or a confirmation.
 Exits with 2 if it cannot ask for one.
@@ -35,6 +37,10 @@ mod_revision and leader_id for several keys.";
 /// The error if --all accompanies a delete that needs no confirmation.
 pub const ALL_IS_MISPLACED: &str =
     "--all deletes all keys, or an open range; remove it to delete one key, a prefix or another range";
+
+const DELETE_IS_FINAL: &str = "\
+warning: this delete is final, and the earlier history of all other keys is gone too: the deleted values \
+exceed the history's size limit (--history-bytes-max of kvd), or the history is off";
 
 /// Arguments of `kvctl del`.
 #[derive(Debug, Args)]
@@ -124,8 +130,8 @@ async fn delete_range(context: &Context, key: Vec<u8>, args: DelArgs) -> Result<
     Ok(())
 }
 
-/// Prints the command that undoes the delete of each prefix at `revision`, if the history has the values and
-/// the user can read them.
+/// Prints the command that undoes the delete of each prefix at `revision`, or a warning if the history no
+/// longer has the values. Prints nothing for keys that the user may not read.
 pub async fn print_undo(context: &Context, prefixes: &[Vec<u8>], revision: u64) {
     for prefix in prefixes {
         let mut scan = context.client.scan(ScanRequest {
@@ -144,6 +150,10 @@ pub async fn print_undo(context: &Context, prefixes: &[Vec<u8>], revision: u64) 
                     "the prefix"
                 };
                 nezha_support::errln!("to undo this and all later writes to {keys}: {command}");
+            }
+            Err(error) if error.reason() == Some(Reason::RevisionCompacted) => {
+                nezha_support::errln!("{DELETE_IS_FINAL}");
+                break;
             }
             // Each further prefix would wait for another timeout.
             Err(ClientError::Unavailable { .. }) => break,

@@ -228,14 +228,20 @@ fn changed(change: &str) -> CliError {
 fn read_error(error: ClientError) -> CliError {
     let mut exit = exit_of(&error);
     let mut text = format!("cannot read the source: {error}");
-    // Errors of TLS name the options of the target.
-    if text.contains("--cacert") || text.contains("--cert") {
-        text += "\nthe TLS options for the source are --source-cacert, --source-cert and --source-key";
-    }
-    let denials = ["user name is empty", "authentication failed", "permission denied"];
-    if denials.iter().any(|denial| text.contains(denial)) {
-        text += "\nset --source-user to a user with the role root, and check its password";
-        exit = Exit::Denied;
+    match error {
+        // A failed handshake counts as unreachable, and its message names the target's options.
+        ClientError::Unavailable { .. } | ClientError::Tls(_) => {
+            text +=
+                "\nif the source uses TLS, its options are --source-cacert, --source-cert and --source-key";
+        }
+        // etcd's errors have no reason. It reports a missing or failed login as an invalid argument.
+        ClientError::Refused { error, .. }
+            if exit == Exit::Denied || (error.reason, error.code) == (None, Code::InvalidArgument) =>
+        {
+            text += "\nset --source-user to a user with the role root, and check its password";
+            exit = Exit::Denied;
+        }
+        _ => {}
     }
     CliError::Member { exit, text }
 }

@@ -8,7 +8,7 @@ use futures::future::select_ok;
 use futures::{TryStreamExt, stream};
 use nezha_api::errors::Reason;
 use nezha_api::etcd::{KeyValue, RangeRequest};
-use nezha_api::field_count::TXN_SUBMESSAGES;
+use nezha_api::field_count::TXN;
 use nezha_api::import::KeysHash;
 use nezha_api::v1::{
     ImportLease, ImportRequest, ImportResponse, ImportRole, ImportStep, ImportUser, StatusResponse,
@@ -136,7 +136,8 @@ impl<'a> ImportTarget<'a> {
             name: role.name,
             permissions: role.permissions,
         }));
-        if TXN_SUBMESSAGES
+        if TXN
+            .items
             .count(&last.encode_to_vec(), SUBMESSAGES_MAX)
             .is_ok_and(|count| count >= SUBMESSAGES_MAX)
         {

@@ -6,6 +6,7 @@ use std::thread::JoinHandle;
 
 use futures::executor::block_on;
 use nezha_api::VALUE_BYTES_CEILING;
+use nezha_api::errors::STORE_IN_PIECES;
 use nezha_api::etcd::KeyValue;
 use serde::Deserialize;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -119,7 +120,9 @@ fn parse(line: &[u8]) -> Result<KeyValue, String> {
     }
     if pair.key.len().max(pair.value.len()) > VALUE_BYTES_CEILING {
         let ceiling = format_bytes(VALUE_BYTES_CEILING as u64);
-        return Err(format!("row too large: it has more than {ceiling}"));
+        return Err(format!(
+            "row too large: more than {ceiling}, and --value-bytes-max may allow less; {STORE_IN_PIECES}"
+        ));
     }
     Ok(pair)
 }

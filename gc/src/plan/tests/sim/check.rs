@@ -5,11 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use nezha_vlog::SegmentId;
 
 use super::{Segment, Sim};
-use crate::plan::background::JOB_PER_MILLE;
 use crate::plan::segment_stat::from_per_mille;
-use crate::plan::{
-    GcJob, GcReason, KeyRange, LEVEL_BOTTOM, LEVEL_RUNS, Limits, SegmentStat, Usage, pressure,
-};
+use crate::plan::{GcJob, GcReason, LEVEL_BOTTOM, LEVEL_RUNS, Limits, SegmentStat, Usage, pressure};
 
 /// Checks that a job keeps the guarantees of [`crate::plan::plan`].
 pub(in crate::plan) fn check_job(job: &GcJob, stats: &[SegmentStat], usage: Usage, limits: &Limits) {
@@ -32,67 +29,30 @@ pub(in crate::plan) fn check_job(job: &GcJob, stats: &[SegmentStat], usage: Usag
     assert_eq!(job.freed_bytes, sum(SegmentStat::garbage_bytes));
     assert!(inputs.iter().all(|id| by_id[id].live_bytes > 0));
     let from_log = inputs.iter().any(|id| id.is_log());
-    let is_split = |keys: &KeyRange| {
-        job.split_keys
-            .iter()
-            .any(|split| keys.first < *split && *split <= keys.last)
-    };
-    let split = job.key_ranges.iter().flatten().any(is_split);
-    let leaves_l2 = job.output_level == LEVEL_RUNS && by_id[&job.inputs[0]].level == LEVEL_BOTTOM;
-    let helps = leaves_l2 || job.freed_bytes > 0 || inputs.len() > 1 || from_log || split;
-    assert!(helps, "neither frees, merges, sorts nor splits: {job:?}");
+    let helps = job.freed_bytes > 0 || inputs.len() > 1 || from_log;
+    assert!(helps, "neither frees, merges nor sorts: {job:?}");
     assert_eq!(job.key_ranges.is_none(), from_log);
-    if job.output_level == LEVEL_BOTTOM {
-        let ranges = job
-            .key_ranges
-            .as_ref()
-            .expect("log segments are not merged into L2");
-        let (first, last) = (&ranges[0].first, &ranges[ranges.len() - 1].last);
-        let others = stats
-            .iter()
-            .filter(|stat| stat.level == LEVEL_BOTTOM && stat.live_bytes > 0);
-        for other in others.filter(|stat| !inputs.contains(&stat.id)) {
-            let keys = other.keys.as_ref().unwrap();
-            let outside = keys.last < *first || keys.first > *last;
-            // Or it lies between two inputs, and the outputs are split there.
-            let split = job.split_keys.partition_point(|split| *split <= keys.last);
-            let inputs = inputs.iter().filter_map(|id| by_id[id].keys.as_ref());
-            let below =
-                inputs.filter(|input| job.split_keys.get(split).is_none_or(|split| input.first < *split));
-            let between =
-                job.split_keys.get(split).is_some() && below.clone().all(|input| input.last < keys.first);
-            assert!(outside || between, "{job:?} overlaps {other:?}");
-        }
-    }
-    if job.output_level == LEVEL_RUNS && !from_log && job.reason != GcReason::SmallFiles {
-        // No output covers a key that no input covers, so rewriting never increases the overlap.
-        let mut ranges: Vec<_> = inputs.iter().filter_map(|id| by_id[id].keys.as_ref()).collect();
-        ranges.sort_by_key(|keys| &keys.first);
-        let mut end = &ranges[0].last;
-        for keys in ranges {
-            let is_split = job
-                .split_keys
-                .iter()
-                .any(|split| split > end && *split <= keys.first);
-            assert!(
-                keys.first <= *end || is_split,
-                "no split before {keys:?}: {job:?}"
-            );
-            end = end.max(&keys.last);
-        }
+    assert_eq!(job.output_level, LEVEL_RUNS);
+    // No output spans a segment between two inputs, so rewriting never increases the overlap.
+    for pair in job.key_ranges.as_deref().unwrap_or_default().windows(2) {
+        let live = stats.iter().filter(|stat| stat.live_bytes > 0);
+        let mut others = live.filter_map(|stat| stat.keys.as_ref());
+        let between = others.find(|keys| pair[0].last < keys.first && keys.first < pair[1].first);
+        let is_split = job.split_keys.contains(&pair[1].first);
+        assert!(between.is_none() || is_split, "{job:?} spans {between:?}");
     }
     let allowed = pressure(stats, usage, limits).limit_bytes - usage.live_bytes;
     let job_per_mille = match job.reason {
-        GcReason::Background => JOB_PER_MILLE,
+        GcReason::L0Debt | GcReason::Overlap | GcReason::Background => 500,
         _ => limits.job_per_mille,
     };
     let most = from_per_mille(allowed, u64::from(job_per_mille))
         .min(limits.job_bytes_max)
         .max(limits.segment_bytes.saturating_mul(4));
-    // The smallest job collects one segment, or merges it with its neighbours in L2.
+    // The smallest job collects one segment, or merges two.
     let largest = inputs.iter().map(|id| by_id[id].live_bytes).max().unwrap_or(0);
     assert!(
-        job.copy_bytes <= most.max(4 * largest),
+        job.copy_bytes <= most.max(2 * largest),
         "{} bytes copied: {job:?}",
         job.copy_bytes
     );

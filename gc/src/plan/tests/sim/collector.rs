@@ -33,10 +33,6 @@ impl Sim {
         Some(job)
     }
 
-    fn has_ineligible(&self) -> bool {
-        self.needed_from.is_some() || self.segments.values().any(|segment| segment.pinned)
-    }
-
     /// Spends the copy budget on the running job and the next ones.
     pub(super) fn collect(&mut self) {
         loop {
@@ -169,7 +165,6 @@ impl Sim {
                 self.metrics.jobs
             );
         }
-        self.crashed &= self.has_ineligible();
         self.assert_bottom_is_partitioned();
         jobs(self) - before
     }

@@ -58,6 +58,9 @@ fn a_manual_run_copies_each_value_once() {
     for rounds in [0, 2] {
         let mut sim = store(1, rounds);
         let mut stepwise = store(1, rounds);
+        // A manual run seals the active log segment first.
+        sim.rotate_log();
+        stepwise.rotate_log();
         start(&mut sim);
         for sim in [&mut sim, &mut stepwise] {
             sim.limits = sim.limits.manual();

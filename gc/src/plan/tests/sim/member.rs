@@ -130,6 +130,16 @@ impl Sim {
         );
     }
 
+    /// Lets a second pass, in which scans read `bytes`, spread evenly over the keys below `end`.
+    pub(in crate::plan) fn scan_for_a_second(&mut self, end: u64, bytes: u64) {
+        let range_bytes: u64 = self.index.range(..end).map(|(_, entry)| entry.bytes).sum();
+        for (_, entry) in self.index.range(..end) {
+            self.segments.get_mut(&entry.segment).unwrap().scanned += entry.bytes * bytes / range_bytes;
+        }
+        self.changed = true;
+        self.advance(Duration::from_secs(1));
+    }
+
     /// Lets time pass, in which GC works at its rate.
     fn advance(&mut self, time: Duration) {
         self.member.now += time;
@@ -180,6 +190,9 @@ impl Sim {
         };
         let state = self.measure(request);
         let mut decisions = decide(&settings, state, &self.member.decisions);
+        if decisions.seals_log {
+            self.rotate_log();
+        }
         let member = &mut self.member;
         member
             .readers
@@ -204,7 +217,6 @@ impl Sim {
     fn measure(&mut self, request: Option<JobRequest>) -> State {
         let finished = std::mem::take(&mut self.member.finished);
         let member = &self.member;
-        let active = &self.segments[&self.active];
         let applied = self.active.get();
         let bytes_after = |index| (applied - index) * 2 * SEGMENT_BYTES;
         let follower = self.needed_from.map(|first| LogPin {
@@ -226,7 +238,7 @@ impl Sim {
             segments: self.stats(),
             usage: self.usage(),
             obsolete_bytes: obsolete.map(|segment| segment.bytes).sum(),
-            active_garbage_bytes: active.bytes - active.live,
+            active: Some(Self::stat(self.active, &self.segments[&self.active])),
             data_bytes: self.live_bytes,
             written_bytes: member.written_bytes,
             pinned_index_bytes: 0,

@@ -23,6 +23,7 @@ pub(super) struct Segment {
     pub(super) level: u8,
     pub(super) bytes: u64,
     pub(super) live: u64,
+    pub(super) scanned: u64,
     pub(super) records: Vec<Record>,
     pub(super) pinned: bool,
     /// A job has replaced the segment after the reader with this id had started.
@@ -67,6 +68,7 @@ impl Segment {
             level,
             bytes: 0,
             live: 0,
+            scanned: 0,
             records: Vec::new(),
             pinned: false,
             obsolete_after: None,

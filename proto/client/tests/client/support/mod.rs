@@ -13,7 +13,7 @@ use nezha_api::v1::outcome_service_server::{OutcomeService, OutcomeServiceServer
 use nezha_api::v1::pipeline_service_server::{PipelineService, PipelineServiceServer};
 use nezha_api::v1::watch_service_server::{WatchService, WatchServiceServer};
 use nezha_api::v1::{
-    DeleteRequest, DeleteResponse, GetRequest, GetResponse, PipelineRequest, PipelineResponse,
+    self, DeleteRequest, DeleteResponse, GetRequest, GetResponse, PipelineRequest, PipelineResponse,
     PrepareRequest, PrepareResponse, PutRequest, PutResponse, ResolveRequest, ResolveResponse,
     ResponseHeader, ScanRequest, ScanResponse,
 };
@@ -145,9 +145,30 @@ struct Service {
 impl KvService for Service {
     async fn list_children(
         &self,
-        _: Request<nezha_api::v1::ListChildrenRequest>,
-    ) -> Result<Response<nezha_api::v1::ListChildrenResponse>, Status> {
+        _: Request<v1::ListChildrenRequest>,
+    ) -> Result<Response<v1::ListChildrenResponse>, Status> {
         Err(Status::unimplemented("ListChildren"))
+    }
+
+    async fn batch_get(
+        &self,
+        _: Request<v1::BatchGetRequest>,
+    ) -> Result<Response<v1::BatchGetResponse>, Status> {
+        Err(Status::unimplemented("BatchGet"))
+    }
+
+    async fn batch_write(
+        &self,
+        _: Request<v1::BatchWriteRequest>,
+    ) -> Result<Response<v1::BatchWriteResponse>, Status> {
+        Err(Status::unimplemented("BatchWrite"))
+    }
+
+    async fn delete_range(
+        &self,
+        _: Request<v1::DeleteRangeRequest>,
+    ) -> Result<Response<v1::DeleteRangeResponse>, Status> {
+        Err(Status::unimplemented("DeleteRange"))
     }
 
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
