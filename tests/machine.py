@@ -89,7 +89,7 @@ CARGO_DENY = Need("conda, which installs cargo-deny", "target/cargo-deny/bin/car
 RUFF = Need("conda, which installs ruff", "target/ruff/bin/ruff --version")
 SHELLCHECK = Need("conda, which installs shellcheck", "target/shellcheck/bin/shellcheck --version")
 GRPCURL = Need("grpcurl, or conda, which installs it", "PATH=target/grpcurl/bin:$PATH grpcurl -version")
-GRPC_PYTHON = Need("grpcio-tools and grpcio-status from PyPI", "target/grpc-python/bin/python -c 'import grpc, grpc_status, grpc_tools'")
+GRPC_PYTHON = Need("grpcio-tools and the Python client's dependencies from PyPI", "test -e target/grpc-python/installed && target/grpc-python/bin/python -c 'import grpc_tools'")
 GRPC_PLUGINS = Need(
     "the packages protoc-gen-go, protoc-gen-go-grpc and protobuf-compiler-grpc-java-plugin",
     "hash protoc protoc-gen-go-grpc grpc_java_plugin && PATH=target/protoc-gen-go/usr/bin:$PATH protoc-gen-go --version </dev/null",

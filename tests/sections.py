@@ -157,8 +157,8 @@ RUST_NEEDS = {
     "process planted_bugs::": [machine.MOUNTS, machine.NAMESPACES, machine.TRACING],
 }
 NEIGHBOUR = "limits::bad_neighbour::a_bad_neighbour_hurts_no_other_client"
-# These tests miss their deadlines next to three other busy tests, and therefore take several slots.
-HEAVY_TESTS = r".*::(reads_and_writes_that_return_large_ranges_share_one_budget|followers_catch_up_during_gc)$"
+# These tests miss their deadlines next to three other busy tests, or make those miss theirs, and therefore take several slots.
+HEAVY_TESTS = r".*::(reads_and_writes_that_return_large_ranges_share_one_budget|followers_catch_up_during_gc|shared_threads::.*)$"
 # The long process tests of disk space, backups and repairs. Without --all, the seed draws one test of each pattern.
 LONG_TESTS = [
     r"disk_space::defrag::(?!a_physical)",
@@ -338,7 +338,9 @@ def scale(job):
 
 def client(job):
     yield pytest("client/test_examples.py -k 'not golang'", after=PROGRAMS_AND_TESTS)
-    yield pytest("client/test_grpc.py", machine.GRPC_PYTHON)
+    yield pytest("client/test_grpc.py", machine.GRPC_PYTHON, after=(), slots=0)
+    wheel = "tests/e2e/client/python/with_wheel.sh"
+    yield pytest(f"client/python {job.choose('', '--pick 1')}", machine.GRPC_PYTHON, isolation=wheel, after=PROGRAMS_AND_TESTS)
     yield pytest("client/test_proxies.py", machine.NGINX)
     yield pytest("client/test_crates.py", after=(), slots=0)
 
@@ -349,9 +351,10 @@ def readme(job):
 
 
 def docs(job):
-    yield guide("security", machine.ISOLATION)
+    # The guide promises that its client never pauses for long, which needs some of the machine.
+    yield guide("security", machine.ISOLATION, slots=3)
     # These call `make run`.
-    yield guide("readme", machine.GRPCURL, locks=["cargo"])
+    yield guide("readme", machine.GRPCURL, machine.GRPC_PYTHON, locks=["cargo"])
     yield guide("grpc", machine.GRPCURL, machine.GRPC_PYTHON, machine.GRPC_PLUGINS, locks=["cargo"])
     yield guide("local", locks=["cargo"])
     yield guide("containers", machine.DOCKER, locks=["docker"])
@@ -429,7 +432,7 @@ EXTENDED = {
     "bugs": Section("planted bugs that the fault harness must find", bugs, shards=3),
     "etcd": Section("the etcd API, compared with a real etcd", etcd),
     "migration": Section("data of all releases; moves from etcd and back; etcd's tools", migration),
-    "client": Section("the examples of the clients; `cargo package` of the Rust client", client, "nginx grpc_python"),
+    "client": Section("the Python client; the examples of the clients; `cargo package` of the Rust client", client, "nginx grpc_python"),
     "docs": Section("the other commands in the documentation", docs, "grpcurl grpc_python grpc_plugins"),
     "containers": Section("the image, and faults on three nodes in Docker Compose", containers),
 }

@@ -4,6 +4,7 @@
 #   debian.sh mirror                                       prints the address of the mirror
 #   debian.sh unpack DIRECTORY PACKAGE...                  unpacks packages of this release, with all dependencies
 #   debian.sh unpack-from RELEASE DIRECTORY PACKAGE...     unpacks packages of another release, without dependencies
+#   debian.sh unpack-all-from RELEASE DIRECTORY PACKAGE... the same with all dependencies, down to the C library
 set -euo pipefail
 
 work=$(mktemp -d)
@@ -49,6 +50,14 @@ mirror() {
     echo "$found"
 }
 
+select_release() { # release
+    local address
+    address=$(mirror)
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $address $1 main" >"$work/sources.list"
+    echo "Dir::Etc::sourcelist \"$work/sources.list\"; Dir::Etc::sourceparts \"/dev/null\";" >>"$work/apt.conf"
+    apt update
+}
+
 extract() { # directory
     mkdir -p "$1"
     for package in "$work"/archives/*.deb; do dpkg-deb --extract "$package" "$1"; done
@@ -65,11 +74,13 @@ unpack)
     extract "$2"
     ;;
 unpack-from)
-    address=$(mirror)
-    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $address $2 main" >"$work/sources.list"
-    echo "Dir::Etc::sourcelist \"$work/sources.list\"; Dir::Etc::sourceparts \"/dev/null\";" >>"$work/apt.conf"
-    apt update
+    select_release "$2"
     (cd "$work/archives" && apt download "${@:4}")
+    extract "$3"
+    ;;
+unpack-all-from)
+    select_release "$2"
+    apt install --download-only --no-install-recommends "${@:4}"
     extract "$3"
     ;;
 *)

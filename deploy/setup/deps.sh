@@ -9,9 +9,12 @@
 set -euo pipefail
 
 GROUP="build|clang|protoc|python|package|test|postgresql|kubernetes|seaweedfs|prometheus|go|chromium|actionlint|bench|h2load"
-GROUP+="|grpcurl|grpc_python|grpc_plugins|nginx|cargo_deny|ruff|shellcheck"
+GROUP+="|grpcurl|grpc_python|grpc_plugins|grpc_java|nginx|cargo_deny|ruff|shellcheck|peers"
 PYTHON_PACKAGES=(pytest==8.4.2 etcd3gw==2.8.0)
-GRPC_PACKAGES=(grpcio-tools==1.81.2 grpcio-status==1.86.1)
+GRPC_PACKAGES=(grpcio-tools==1.81.2 grpcio==1.86.1)
+# What the tests of proto/python/ install: its build tool with current dependencies, and an etcd client with the oldest protobuf.
+CURRENT_WHEELS=(flit_core==3.12.0 grpcio==1.86.1 protobuf==6.33.6)
+OLDEST_WHEELS=(etcd3==0.12.0 grpcio==1.86.1 protobuf==3.20.3)
 GRPCURL_VERSION=1.9.3
 PATRONI_VERSION=4.1.5
 KUBERNETES_VERSION=1.34.3
@@ -20,6 +23,8 @@ ACTIONLINT_VERSION=1.7.12
 CARGO_DENY_VERSION=0.19.0
 RUFF_VERSION=0.16.9
 SHELLCHECK_VERSION=0.11.0
+POSTGRESQL_VERSION=18.6
+MONGODB_VERSION=8.3.7
 scripts=$(cd "$(dirname "$0")" && pwd)
 target=$scripts/../../target
 cache=${XDG_CACHE_HOME:-${HOME:-}/.cache}/nezha
@@ -200,6 +205,27 @@ install_conda() ( # package, version, [build]
 # The S3 server of tests/process/backup/s3.rs.
 install_seaweedfs() { install_conda seaweedfs "$SEAWEEDFS_VERSION"; }
 
+# The stores of `make bench-peers`, and their client libraries. conda-forge has neither NATS nor Ceph, and only
+# Debian unstable has their current versions, so these are unpacked with their own libraries as target/debian-sid.
+install_peers() {
+    local sid=$cache/debian-sid
+    need pkgconf has pkg-config
+    need libpq-dev pkg-config --exists libpq
+    need libmongoc-dev pkg-config --exists libmongoc-1.0
+    need libnats-dev exists /usr/include/nats/nats.h
+    need librados-dev exists /usr/include/rados/librados.h
+    install_packages "for the load generator of the other stores"
+    install_conda postgresql "$POSTGRESQL_VERSION"
+    install_conda mongodb "$MONGODB_VERSION"
+    if ! [ -e "$sid/installed" ]; then
+        echo "unpacking NATS and Ceph from Debian unstable into $sid"
+        rm -rf "$sid"
+        "$scripts/debian.sh" unpack-all-from sid "$sid" nats-server ceph-mon ceph-osd
+        touch "$sid/installed"
+    fi
+    ln -sfT "$sid" "$target/debian-sid"
+}
+
 # For docs/using/control-plane.md, tests/e2e/kubernetes/ and benches/kubernetes/run.py. Links target/kubernetes to
 # $KUBERNETES_DIR, or to an installation in the cache. Debian has no package of the API server.
 install_kubernetes() (
@@ -280,17 +306,20 @@ install_chromium() {
 
 install_grpcurl() { install_conda grpcurl "$GRPCURL_VERSION"; }
 
-# For proto/reference.py and docs/using/grpc.md. These packages are compiled for one version of Python, so they have
-# a virtual environment.
+# For proto/reference.py, docs/using/grpc.md and the Python client. These packages are compiled for one version of Python, so
+# they have a virtual environment. Its folder of wheels lets tests create further environments without a network.
 install_grpc_python() {
-    local folder=$target/grpc-python
-    if [ "$(cat "$folder/installed" 2>/dev/null)" = "${GRPC_PACKAGES[*]}" ]; then return 0; fi
+    local folder=$target/grpc-python versions="${GRPC_PACKAGES[*]} ${CURRENT_WHEELS[*]} ${OLDEST_WHEELS[*]}"
+    if [ "$(cat "$folder/installed" 2>/dev/null)" = "$versions" ]; then return 0; fi
     need python3-pip python3 -m pip --version
     install_packages "for gRPC in Python" python
-    echo "installing: ${GRPC_PACKAGES[*]}"
+    echo "installing: $versions"
     python3 -m venv --clear --without-pip "$folder"
     python3 -m pip --python "$folder/bin/python" install --quiet --disable-pip-version-check pip "${GRPC_PACKAGES[@]}"
-    echo "${GRPC_PACKAGES[*]}" >"$folder/installed"
+    local download=("$folder/bin/python" -m pip wheel --quiet --disable-pip-version-check --wheel-dir "$folder/wheels")
+    "${download[@]}" "${CURRENT_WHEELS[@]}"
+    "${download[@]}" "${OLDEST_WHEELS[@]}"
+    echo "$versions" >"$folder/installed"
 }
 
 install_grpc_plugins() {
@@ -303,12 +332,28 @@ install_grpc_plugins() {
     fi
 }
 
+# For benches/ycsb/java/build.sh. Debian's libgrpc-java does not depend on the libraries that it needs.
+install_grpc_java() {
+    local jars=/usr/share/java
+    need default-jdk-headless has javac
+    need protobuf-compiler exists /usr/bin/protoc
+    need protobuf-compiler-grpc-java-plugin exists /usr/bin/grpc_java_plugin
+    need libgrpc-java exists "$jars/grpc-api.jar"
+    need libgeronimo-annotation-1.3-spec-java exists "$jars/geronimo-annotation-1.3-spec.jar"
+    need libguava-java exists "$jars/guava.jar"
+    need libnetty-java exists "$jars/netty-codec-http2.jar"
+    need libperfmark-java exists "$jars/perfmark-api.jar"
+    need libprotobuf-java exists "$jars/protobuf.jar"
+    install_packages "for the Java YCSB's binding"
+}
+
 install_actionlint() { install_conda actionlint "$ACTIONLINT_VERSION"; }
 install_cargo_deny() { install_conda cargo-deny "$CARGO_DENY_VERSION"; }
 install_ruff() { install_conda ruff "$RUFF_VERSION"; }
 install_shellcheck() { install_conda shellcheck "$SHELLCHECK_VERSION"; }
 
-if ! has cargo >/dev/null; then
+# A machine that only runs the Java YCSB needs no Rust.
+if [ "$*" != grpc_java ] && ! has cargo >/dev/null; then
     echo "cargo not found: install Rust 1.95 or newer (https://rustup.rs) and try again" >&2
     exit 1
 fi

@@ -54,7 +54,9 @@ def cluster():
             cluster.add_user("guest", "secret")
             cluster.request(0, "/v3/auth/enable", {})
             # A snapshot then has several chunks.
-            kvctl(cluster.endpoint(0), "put large -", input=os.urandom(3 << 20).hex())
+            large = cluster.directory / "large"
+            large.write_bytes(os.urandom(6 << 20))
+            kvctl(cluster.endpoint(0), "put large", f"@{large}")
             yield cluster
         assert other.call("kv/range", {"key": "a"})["header"]["revision"] == "1", "a write has reached the other cluster"
 

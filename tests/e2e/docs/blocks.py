@@ -3,7 +3,7 @@
 The test runs all `sh` blocks of a file in one shell, and stops at the first command that fails. The output of a block must
 contain the lines of the `text` block that follows it, in the same order. A block `sh background` runs until the other
 blocks of the file are done. The next block starts when the cluster is ready. A block `sh shell` opens the shell
-that runs all later blocks.
+that runs all later blocks. A block `python` is a program, which runs in the same shell.
 
 The clusters of this test have their own data, ports, volumes and image: it never touches those of `make run` and `make up`.
 """
@@ -60,9 +60,13 @@ ISOLATED = {
 ISOLATED_PREAMBLE = """make() { command make --old-file=build "$@"; }
 trap 'tail -n 20 ${demo:+"$demo"/*.log "$demo"/*/*/kvd.log} </dev/null 2>/dev/null' EXIT
 """
+# A new virtual environment, in which pip needs no network.
+VIRTUAL_ENVIRONMENT = """python3 -m venv --clear --without-pip target/test/docs-venv && source target/test/docs-venv/bin/activate
+pip() { PIP_NO_INDEX=1 PIP_FIND_LINKS=target/grpc-python/wheels target/grpc-python/bin/pip --python target/test/docs-venv "$@"; }
+"""
 # Commands for the preparations that a page describes in words, or in a part that has its own shell.
 PREPARATIONS = {
-    "README.md": 'export PATH="$PWD/target/release:$PATH"\n',
+    "README.md": 'export PATH="$PWD/target/release:$PATH"\n' + VIRTUAL_ENVIRONMENT,
     "docs/using/grpc.md": "source target/grpc-python/bin/activate\n",
 }
 # The settings of `make up` and of `make run` in this test.
@@ -116,6 +120,8 @@ def blocks(text):
             found[-1][2].extend(body.splitlines())
         elif kind in ("sh", "sh background", "sh shell"):
             found.append((kind, body, []))
+        elif kind == "python":
+            found.append(("sh", f"python - <<'END'\n{body}END\n", []))
         else:
             raise Failed(f"unknown kind of block: {kind!r}")
     return found

@@ -16,7 +16,7 @@ from e2e.support import TIMEOUT
 
 WORKERS, INCREMENTS = 8, 50
 # Seconds until a lease expires, and until its keys must then be deleted.
-TTL, DELAY = 2, 10
+TTL, DELAY = 5, 10
 
 
 @pytest.fixture

@@ -96,6 +96,8 @@ def watch(cluster):
     interactive.expect("PUT", "b", "new")
 
     call(cluster, ("kv/compaction", {"revision": last}))
+    # After a read, this member has applied the compaction.
+    call(cluster, get("b"))
     Command(here, f"watch b --rev={first}").expect(
         r"watch was canceled \(etcdserver: mvcc: required revision has been compacted\)",
         "Error: watch is canceled by the server",
