@@ -46,13 +46,13 @@ TEST := tests/run.py $(if $(ONLY),--only "$(ONLY)") $(if $(STRICT),--strict)
 # The programs that deploy/setup/deps.sh has installed for a user without root.
 export PATH := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/nezha/debian/bin:$(PATH)
 
-.PHONY: help run up down restore test ci test-all coverage verify fix build package package-test tools jepsen jepsen-bugs sim sim-bugs fuzz bench bench-cloud bench-short paper paper-short scale report \
-    build-bench build-baseline deps-baseline deps-build deps-package deps-test deps-ci deps-bench deps-paper
+.PHONY: help run up down restore test ci test-all coverage verify fix build package package-test tools jepsen jepsen-bugs sim sim-bugs fuzz bench bench-cloud bench-peers bench-short paper paper-short scale report \
+    build-bench build-baseline deps-baseline deps-build deps-package deps-test deps-ci deps-bench deps-paper deps-peers
 
 define HELP
 make run          build and run a three-node cluster on 127.0.0.1 (DATA_DIR, CLIENT_PORT, PEER_PORT)
 make test         run the quick tests; needs neither root nor Docker
-make fix          format the code, apply the linters' fixes, and regenerate the option and gRPC references
+make fix          format the code, apply the linters' fixes, and regenerate the references and the Python client's schema
 make ci           run the linters and the slower tests, as CI does after make test
 make up           build the image and run three nodes in containers (docs/using/quickstart.md)
 
@@ -78,6 +78,7 @@ Benchmarks (benches/README.md):
   make bench        compare with etcd through etcd's client and through Nezha's, and create reports (55 minutes, resumable)
   make bench-short  a part of make bench that shows the effect of a change in ten minutes
   make bench-cloud  the part of make bench with emulated cloud disks and links (needs root, ten minutes)
+  make bench-peers  compare with PostgreSQL, MongoDB, NATS and Ceph on large values (needs conda, 15 minutes, resumable)
   make paper        run the paper's comparison with its baselines, and create a report (two to four hours, resumable)
   make paper-short  run YCSB on Nezha and on the paper's baseline (under ten minutes)
   make scale        measure one and three members with much more data than memory (needs root, resumable)
@@ -136,6 +137,7 @@ fix: deps-test
 	deploy/package/options.sh write target/debug
 	deploy/setup/deps.sh grpc_python
 	target/grpc-python/bin/python proto/reference.py >docs/using/grpc-reference.md
+	target/grpc-python/bin/python proto/python/compile_schema.py >proto/python/nezha/schema.binpb
 	if deploy/setup/deps.sh ruff; then target/ruff/bin/ruff check --fix; fi
 
 # The optimized kvd and kvctl, in target/release.
@@ -181,7 +183,7 @@ fuzz: deps-build
 	tests/fuzz/run.sh "$$((60 * $(MINUTES)))" $(TARGET)
 
 # Continues an interrupted run. To start again, remove BENCH_OUTPUT, and for `make bench` also CLOUD_OUTPUT.
-bench bench-short paper paper-short scale:
+bench bench-peers bench-short paper paper-short scale:
 	benches/suite/run.py $@ --bin-dir target/$(PROFILE) --output "$(BENCH_OUTPUT)" $(BENCH_OPTIONS)
 	deploy/setup/python.sh benches/suite/run.py report "$(BENCH_OUTPUT)"
 
@@ -192,7 +194,8 @@ bench-cloud:
 
 bench: bench-cloud
 paper scale: deps-paper
-bench bench-cloud bench-short paper scale: build-bench
+bench-peers: deps-peers
+bench bench-cloud bench-peers bench-short paper scale: build-bench
 paper-short: build-baseline
 
 build-bench: deps-bench
@@ -203,7 +206,7 @@ build-baseline: deps-baseline
 	deploy/setup/build.sh $(PROFILE) kvd kvctl baseline
 
 report: deps-bench
-	for results in "$(BENCH_DIR)"/{bench,cloud,bench-short,paper,paper-short,scale,keys,watch}.jsonl; do \
+	for results in "$(BENCH_DIR)"/{bench,cloud,bench-peers,bench-short,paper,paper-short,scale,keys,watch}.jsonl; do \
 	    if [ -e "$$results" ]; then deploy/setup/python.sh benches/suite/run.py report "$$results"; fi; \
 	done
 
@@ -223,3 +226,6 @@ deps-bench:
 
 deps-paper: deps-bench
 	deploy/setup/deps.sh h2load
+
+deps-peers: deps-bench
+	deploy/setup/deps.sh peers

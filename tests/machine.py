@@ -100,7 +100,7 @@ GIT = Need("git, and a clone instead of an archive", "git ls-files --error-unmat
 RELEASE = Need("a clone with the commit of the last release", 'eval "$(grep ^COMMIT= tests/e2e/releases/build.sh)"; git cat-file -e "$COMMIT"')
 MEMORY_LIMIT = Need(
     "root with writable cgroups, and their memory controller",
-    "deploy/setup/python.sh -c 'import memory_limit\nwith memory_limit.MemoryLimit(1 << 30): pass'",
+    "deploy/setup/python.sh -c 'from scale import memory_limit\nwith memory_limit.MemoryLimit(1 << 30): pass'",
 )
 H2LOAD = Need("the package nghttp2-client", "h2load --version")
 OPENSSL = Need("the package openssl", "openssl version")

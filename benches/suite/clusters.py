@@ -98,13 +98,13 @@ def free_ports(count, candidates=PORTS):
     return ports
 
 
-def tree_bytes(path):
-    """Allocated bytes below path, without files that are deleted during the count."""
+def tree_bytes(path, size=lambda stat: stat.st_blocks * 512):
+    """Bytes below path, by default the allocated ones, without files that are deleted during the count."""
     total = 0
     for folder, _, names in os.walk(path):
         for name in names:
             try:
-                total += os.lstat(os.path.join(folder, name)).st_blocks * 512
+                total += size(os.lstat(os.path.join(folder, name)))
             except FileNotFoundError:
                 pass
     return total
@@ -134,9 +134,14 @@ def cpu_seconds(pid):
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
+def thread_states(pid):
+    """Returns the states of a process's threads: R for running, S for sleeping, and so on."""
+    return {stat_fields(f"{pid}/task/{thread}")[0] for thread in os.listdir(f"/proc/{pid}/task")}
+
+
 def waits_for_disk(pid):
     """Whether a thread of a process is in uninterruptible sleep, as during an fsync."""
-    return any(stat_fields(f"{pid}/task/{thread}")[0] == "D" for thread in os.listdir(f"/proc/{pid}/task"))
+    return "D" in thread_states(pid)
 
 
 # The nodes are idle if they use less than this share of a core in total, over this number of seconds.
@@ -194,15 +199,22 @@ class Cluster:
         """Starts with empty directories and waits until all nodes are ready."""
         shutil.rmtree(self.directory, ignore_errors=True)
         self.directory.mkdir(parents=True)
+        self.prepare()
         for node in self.nodes:
             self.execute(node)
         self.wait_ready()
         return self
 
+    def prepare(self):
+        """Creates the files that the nodes need for their first start."""
+
     def execute(self, node):
-        with open(self.directory / f"n{node + 1}.log", "ab") as log:
-            self.processes[node] = subprocess.Popen(
-                self.command(node),
+        self.processes[node] = self.spawn(self.command(node), f"n{node + 1}")
+
+    def spawn(self, command, log_name):
+        with open(self.directory / f"{log_name}.log", "ab") as log:
+            return subprocess.Popen(
+                command,
                 # Nodes share the memory of this machine. etcd ignores this variable.
                 env=dict(os.environ, KVD_MACHINE_NODES=str(len(self.nodes))),
                 stdin=subprocess.DEVNULL,
@@ -231,6 +243,11 @@ class Cluster:
         self.check_running()
         return sum(proc_value(pid, "io", "read_bytes:") for pid in self.pids())
 
+    def read_calls(self):
+        """Returns the read system calls of all nodes so far. preadv2 counts, but recv on a socket does not."""
+        self.check_running()
+        return sum(proc_value(pid, "io", "syscr:") for pid in self.pids())
+
     def stored(self):
         """Bytes of each data directory."""
         return [tree_bytes(self.data_dir(node)) for node in self.nodes]
@@ -257,9 +274,12 @@ class Cluster:
         return round(time.monotonic() - began, 1)
 
     def signal(self, node, number, wait=30):
-        """Sends a signal. If it ends the process, waits for the end."""
+        """Sends a signal. If it ends or pauses the process, waits until it has."""
         process = self.processes[node]
         process.send_signal(number)
+        if number == signal.SIGSTOP:
+            # The other threads continue until the one that receives the signal is scheduled.
+            wait_for("all threads to stop", lambda: not thread_states(process.pid) & {"R", "S"}, wait, 0.001)
         if number in (signal.SIGKILL, signal.SIGTERM):
             try:
                 process.wait(wait)

@@ -15,12 +15,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import plan
 from clusters import NODES, Failed, Nezha, say, wait_for, waits_for_disk
-from memory_limit import MemoryLimit, drop_page_cache
 from plan import KILLS, OVER_TIME, PARTS, PHASES, PUBLISHED_SECONDS, RAW, scan_clients_of, turn_of
 from report.figures import Figures
 from report.tables import tables
+from scale.memory_limit import MemoryLimit, drop_page_cache
 from stage import Stage, add_load_options, figures_of, sampling
-from units import MIB, median, parse_size, size_name, words
+from units import MIB, median, parse_size, size_name, sizes, words
 
 METHOD = """\
 Each system runs as three server processes on the loopback interface of one machine, and shares the cores with
@@ -37,6 +37,8 @@ settings `tuned` suit production.
 After the load, the script waits until flushes, compactions and automatic gc have finished. It requests no
 gc and no compaction. Clients are closed loops, so that latencies are those under
 full load. Short scans return 100 rows, and use fewer clients if more than 128 MiB of rows would be in flight.
+The first short scans make Nezha's gc sort the values, and compete with it. In the paper's comparison, the clients
+of every system then keep scanning until the nodes stay idle, and the settled short scans are measured afterwards.
 The load generator verifies every value that it reads. The full scan uses one node, and its client h2load
 only counts bytes.
 
@@ -48,10 +50,14 @@ Each ratio compares results of one repetition. Tables show the median and, in br
 # Options that must be the same for all turns in one file.
 FIXED = (
     "seconds puts volume ycsb_volume keys_max clients load_clients scan_clients scan_length warmup memory_limit "
-    "members history scan_volume scan_memory_limit"
+    "members history scan_volume scan_memory_limit scan_settle_limit"
 ).split()
 # Time limit for compactions and gc after a load, in seconds.
 BACKGROUND_LIMIT = 1800
+# While short scans settle, the nodes are checked for background work at this interval, in seconds.
+SETTLE_INTERVAL = 2
+# GC finishes a sort only when clients have not written for this many seconds, and may be idle until then.
+WRITE_PAUSE = 30
 # Disk space of a node per byte of values: the Raft log, the values, and the output of a compaction or of gc.
 SPACE_FACTOR = 3
 # Disk space that all nodes together may fill in a second of puts.
@@ -69,6 +75,7 @@ PAPER = {
     # The baselines have no history.
     "history": "off",
     "puts": "load",
+    "scan_settle_limit": 300.0,
     "systems": "nezha,original:paper,original:tuned",
     "ycsb_systems": "nezha,original:paper,original:tuned",
     "scan_systems": "nezha,original:paper,original:tuned",
@@ -88,6 +95,8 @@ BENCH = {
     "help": "Nezha with its defaults and etcd, through etcd's client and through Nezha's; about 45 minutes",
     "history": "default",
     "puts": "phase",
+    # The loads are too small to be worth sorting.
+    "scan_settle_limit": 0.0,
     "systems": "nezha,etcd",
     "ycsb_systems": "none",
     "scan_systems": "none",
@@ -152,23 +161,45 @@ class Suite(Stage):
         """Loads the same keys into every system, and measures reads. The puts are the load, or a last phase."""
         keys = plan.keys_of(self.options, turn)
         measured = self.loaded(cluster, turn.size, keys)
-        known = {"keys": keys, "table": READ_KEYS}
-        length = min(self.options.scan_length, keys)
-        scans = known | {"minscanlength": length, "maxscanlength": length}
-        phases = {
-            "get": (self.options.clients, known),
-            "scan": (scan_clients_of(self.options, turn.size, length), scans),
-            "put": (self.options.clients, {"table": NEW_KEYS}),
-        }
+        ops, clients = measured["ops"], self.options.clients
+        ops["get"] = figures_of(self.load(cluster, "get", turn.size, clients, seconds, keys, table=READ_KEYS))
+        scans_began, written_before = time.monotonic(), cluster.written()
+        ops["scan"] = figures_of(self.short_scans(cluster, turn.size, keys, seconds))
+        if self.options.scan_settle_limit:
+            measured["background"]["scan"] = self.scan_until_settled(cluster, turn.size, keys, scans_began, written_before)
+            ops["scan-settled"] = figures_of(self.short_scans(cluster, turn.size, keys, seconds))
         if self.options.puts == "load":
-            measured["ops"]["put"] = measured["ops"]["load"]
-            del phases["put"]
+            ops["put"] = ops["load"]
         else:
             self.check_disk(seconds * PUT_BYTES_PER_SECOND)
-        for name, (clients, properties) in phases.items():
-            result = self.load(cluster, name, turn.size, clients, seconds, **properties)
-            measured["ops"][name] = figures_of(result)
+            ops["put"] = figures_of(self.load(cluster, "put", turn.size, clients, seconds, table=NEW_KEYS))
         return measured
+
+    def short_scans(self, cluster, size, keys, seconds, warmup=None):
+        length = min(self.options.scan_length, keys)
+        clients = scan_clients_of(self.options, size, length)
+        properties = {"table": READ_KEYS, "minscanlength": length, "maxscanlength": length}
+        return self.load(cluster, "scan", size, clients, seconds, keys, warmup, **properties)
+
+    def scan_until_settled(self, cluster, size, keys, began, written_before):
+        """Continues the short scans that started at `began`, until they cause no more background work.
+
+        Waiting would not do, because GC sorts a segment only after scans have read half of it, and merges its
+        outputs only after scans have read those too. So the nodes must stay idle for the length of a phase, and
+        while the scans read as many rows as there are keys. That phase starts after WRITE_PAUSE at the earliest.
+        """
+        busy_until, written, idle_rows = began, written_before, 0
+        while True:
+            now = time.monotonic()
+            if self.is_working(cluster, written):
+                busy_until, idle_rows = now, 0
+            is_settled = idle_rows >= keys and now - max(busy_until, began + WRITE_PAUSE) >= self.options.seconds
+            if is_settled or now - began >= self.options.scan_settle_limit:
+                seconds = round(busy_until - began, 1)
+                return {"seconds": seconds, "bytes": written_since(cluster, written_before), "is_settled": is_settled}
+            written = cluster.written()
+            scans = self.short_scans(cluster, size, keys, SETTLE_INTERVAL, warmup=0)
+            idle_rows += scans["ops"] * self.options.scan_length
 
     def etcd_client(self, cluster, turn, seconds):
         """Measures gets and writes of many clients on all members, and of one client at the leader."""
@@ -253,16 +284,20 @@ class Suite(Stage):
         """
 
         def finished():
-            before = sum(cluster.written())
+            before = cluster.written()
             cluster.wait_idle(self.options.settle)
-            if sum(cluster.written()) - before > MIB or any(map(waits_for_disk, cluster.pids())):
-                return False
-            return not (has_gc(cluster) and any(node.get("job") for node in self.gc_status(cluster)))
+            return not (self.is_working(cluster, before) or any(map(waits_for_disk, cluster.pids())))
 
         began = time.monotonic()
         written_before = cluster.written()
         wait_for("the end of compactions and gc", finished, BACKGROUND_LIMIT, interval=0)
         return {"seconds": round(time.monotonic() - began, 1), "bytes": written_since(cluster, written_before)}
+
+    def is_working(self, cluster, written_before):
+        """Whether the nodes have written since `written_before`, or one of them is running a GC job."""
+        if sum(written_since(cluster, written_before)) > MIB:
+            return True
+        return has_gc(cluster) and any(node.get("job") for node in self.gc_status(cluster))
 
     def gc_status(self, cluster):
         return self.json("kvctl", ["gc", "status", "-w", "json"], cluster)
@@ -438,10 +473,6 @@ def tables_of(results):
     return tables(Figures(results.lines))
 
 
-def sizes(text):
-    return [parse_size(word) for word in words(text)]
-
-
 def add_options(add, mode):
     default = MODES[mode]
     add("--only", PARTS, "parts to run", type=str, nargs="+", choices=PARTS, metavar="PART")
@@ -467,6 +498,7 @@ def add_options(add, mode):
     add("--keys-max", default["keys_max"], "maximum number of keys to load")
     add("--scan-clients", 32, "maximum clients for short scans; at most 128 MiB of rows are in flight")
     add("--scan-length", 100, "rows in each short scan")
+    add("--scan-settle-limit", default["scan_settle_limit"], "most seconds for short scans to settle; 0 measures only the first ones")
     add("--repetitions", default["repetitions"], "number of repetitions")
     add("--minutes", None, "start no further turn after this time (default: no limit)", type=float)
     add("--seconds", PUBLISHED_SECONDS, "measured time of each phase")

@@ -14,7 +14,6 @@ import tempfile
 import unittest
 from unittest import mock
 
-import memory_limit
 import paper
 import plan
 import run
@@ -23,6 +22,7 @@ from clusters import Failed
 from plan import Turn
 from report import claims, figures, tables
 from results import Results
+from scale import memory_limit
 
 RECORDED = pathlib.Path(__file__).parent / "report/testdata/bench.jsonl"
 PUBLISHED = pathlib.Path(__file__).parents[1] / "results/paper.jsonl"
@@ -289,7 +289,7 @@ class Parts(unittest.TestCase):
         self.cluster.pids.return_value = ["self"]
         self.cluster.written.return_value = [0]
         self.cluster.stored.return_value = [100]
-        self.cluster.cpu_seconds.return_value = self.cluster.read.return_value = 0
+        self.cluster.cpu_seconds.return_value = self.cluster.read.return_value = self.cluster.read_calls.return_value = 0
         self.cluster.nodes = range(3)
         self.limit = self.enterContext(mock.patch.object(paper, "MemoryLimit"))().__enter__()
         self.loads, self.limited, self.jobs, self.scanned = [], [], [], 1 << 30
@@ -308,15 +308,15 @@ class Parts(unittest.TestCase):
         result |= {"ops": 1 << 30, "series": [{"at": 1, "ops": 1}], "errors": {}, "processes": [{"cpu_us_per_op": 7, "rss_peak_bytes": 1}]}
         return json.dumps(result | {"operations": dict.fromkeys(("INSERT", "READ", "SCAN", "UPDATE"), LATENCY)})
 
-    def suite(self, mode):
-        suite = paper.Suite(options(mode, "--work-dir", self.folder))
+    def suite(self, mode, *more):
+        suite = paper.Suite(options(mode, "--work-dir", self.folder, *more))
         suite.run, suite.check_disk, suite.cluster = self.program, mock.Mock(), lambda *_: self.cluster
         return suite
 
     def turn(self, mode, part, system="nezha"):
         self.cluster.store, self.cluster.options, self.cluster.written.return_value = system, [], [0]
         turn = Turn(part, system, 1024, 0)
-        return line(turn, **self.suite(mode).turn(turn, 1e-9))
+        return line(turn, **self.suite(mode, "--seconds", "0").turn(turn, 1e-9))
 
     def test_the_history_is_off_only_next_to_the_baselines(self):
         for mode, expected in {"paper": ["--history=off"], "bench": []}.items():
@@ -341,8 +341,46 @@ class Parts(unittest.TestCase):
         self.assertEqual(written.rows, [["nezha", "1.00"], ["original:paper", "1.00"]])
 
     def test_the_puts_of_the_paper_are_the_load(self):
-        self.turn("paper", "sizes")
-        self.assertEqual(len(self.loads), 3, "load, gets and scans")
+        ops = self.turn("paper", "sizes")["ops"]
+        self.assertIs(ops["put"], ops["load"])
+
+    def settle(self, work, scans_per_interval):
+        """Lets scans of 1,000 keys settle. `work` names what the nodes do in each interval: write, a job, or nothing."""
+        suite, clock, work = self.suite("paper"), [0], iter(work)
+
+        def short_scans(_cluster, _size, _keys, seconds, warmup):
+            clock[0] += seconds + warmup
+            step = next(work, None)
+            if step == "write":
+                self.cluster.written.return_value = [self.cluster.written()[0] + 10**9]
+            self.jobs = [{"reason": "sort"}] if step == "job" else []
+            return {"ops": scans_per_interval}
+
+        suite.short_scans, self.cluster.written.return_value = short_scans, [0]
+        with mock.patch.object(paper.time, "monotonic", lambda: clock[0]):
+            return suite.scan_until_settled(self.cluster, 1024, 1000, 0, [0]), clock[0]
+
+    def test_scans_settle_once_the_nodes_stay_idle_for_a_phase_and_a_pass_over_all_keys(self):
+        self.assertEqual(self.settle([], scans_per_interval=1000), ({"seconds": 0, "bytes": [0], "is_settled": True}, 40))
+        work = ["write", *[None] * 17, "write", "job"]
+        settled = {"seconds": 40, "bytes": [2e9], "is_settled": True}
+        self.assertEqual(self.settle(work, scans_per_interval=1000), (settled, 50))
+        self.assertEqual(self.settle(work, scans_per_interval=1), (settled, 60))
+
+    def test_scans_that_never_settle_stop_at_the_limit(self):
+        background, seconds = self.settle(itertools.repeat("job"), scans_per_interval=1000)
+        self.assertEqual((background["is_settled"], seconds), (False, 300))
+
+    def test_first_and_settled_scans_have_separate_tables(self):
+        self.cluster.read_calls.side_effect = itertools.count(step=3 << 30)
+        turn = self.turn("paper", "sizes", "original:paper")
+        turn["ops"]["scan-settled"] |= {"rate": 200, "cpu_us": 5}
+        turn["background"]["scan"] = {"seconds": 300, "bytes": [1e9], "is_settled": False}
+        made = {table.title: table.rows[0][1] for table in tables.tables(figures.Figures([turn]))}
+        self.assertRegex(made["First short scans per second"], "^100 ")
+        self.assertRegex(made["Settled short scans per second"], "^200 ")
+        self.assertEqual(made["Settled short scans: CPU time and reads per scan"], "5 us (0), 3.0 reads")
+        self.assertEqual(made["Background work until short scans have settled"], "300.0 s, 1,000 MB (1 of 1 runs did not settle)")
 
     def test_a_load_needs_free_space(self):
         with self.assertRaisesRegex(Failed, "GiB needed"):
@@ -418,6 +456,14 @@ class Page(unittest.TestCase):
         for drawn in plots.throughput(published).axes[0].lines:
             self.assertEqual([colour for colour, _ in styles[drawn.get_label()]], [to_hex(drawn.get_color())])
         self.assertEqual(len(set.union(*styles.values())), len(styles), styles)
+
+    def test_settled_scans_get_a_panel_only_if_they_were_measured(self):
+        from report import plots
+
+        for scans in (["scan"], ["scan", "scan-settled"]):
+            turn = line(Turn("sizes", "nezha", 1024, 0), ops={op: {"rate": 1} for op in scans})
+            titles = [axis.get_title() for axis in plots.throughput(figures.Figures([turn])).axes]
+            self.assertEqual(titles, ["First short scans", "Settled short scans"][: len(scans)])
 
     def test_ycsb_alone_has_one_table_and_one_plot_that_state_the_volume(self):
         from report import plots

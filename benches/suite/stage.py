@@ -133,7 +133,7 @@ class Stage:
         """Measures one of OPERATIONS with values of `size` bytes; returns the JSON, with MB/s added."""
         phase, series, fixed = OPERATIONS[operation]
         properties |= {"recordcount": keys, "fieldcount": 1, "fieldlength": size, "maxexecutiontime": seconds}
-        read = cluster.read()
+        read, read_calls = cluster.read(), cluster.read_calls()
         result = self.ycsb(cluster, [phase], clients, fixed | properties, warmup)
         measured_share = result["seconds"] / (result["seconds"] + result.get("warmup_seconds", 0))
         value_bytes = result["bytes_read"] or result["ops"] * size
@@ -141,6 +141,7 @@ class Stage:
             "latency_us": result["latency_us"][series],
             "mb_per_second": value_bytes / 1e6 / result["seconds"],
             "disk_read": (cluster.read() - read) / max(value_bytes, 1) * measured_share,
+            "read_calls": (cluster.read_calls() - read_calls) / max(result["ops"], 1) * measured_share,
         }
 
     def fill(self, cluster, size, first, end, timeout=LOAD_LIMIT, **properties):
@@ -211,6 +212,7 @@ def figures_of(result):
         "seconds": result["seconds"],
         "mb": result.get("mb_per_second"),
         "disk_read": result.get("disk_read"),
+        "read_calls": result.get("read_calls"),
         "latency_us": result["latency_us"],
         "cpu_us": sum(process["cpu_us_per_op"] or 0 for process in result["processes"]),
         "client_cpu_us": result["client_cpu_seconds"] * 1e6 / max(result["ops"], 1),

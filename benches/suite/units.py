@@ -25,6 +25,10 @@ def integers(text):
     return [int(word) for word in words(text)]
 
 
+def sizes(text):
+    return [parse_size(word) for word in words(text)]
+
+
 def size_name(size):
     for unit in ("GiB", "MiB", "KiB"):
         if size and size % UNITS[unit] == 0:

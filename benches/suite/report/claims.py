@@ -36,7 +36,7 @@ def source_of(figures, op, system="nezha"):
         return "ycsb", "YCSB load"
     if op != "scan":
         return "sizes", op
-    return ("scan", "later full scans from the disk") if figures.sizes("scan") else ("sizes", "short scan")
+    return ("scan", "later full scans from the disk") if figures.sizes("scan") else ("sizes", "first short scans")
 
 
 def sizes_of(figures, part):

@@ -10,7 +10,7 @@ from plan import ETCD_SYSTEMS, RAW
 from report.claims import MAIN_RESULTS, SETTINGS, mean_ratios, of_the_paper, source_of, under
 from report.figures import highest, latency, median_of_turns, of
 from report.page import Section, svg
-from report.tables import ETCD_PHASES, TITLES, WORKLOADS, ycsb_conditions
+from report.tables import ETCD_PHASES, WORKLOADS, measured_titles, ycsb_conditions
 from units import MIB, median, size_name
 
 # Okabe and Ito's palette, which suits any kind of colour vision. Markers distinguish systems without colour.
@@ -155,7 +155,8 @@ def by_size(figures, wanted, additions=None, empty_panels=0):
 
 
 def throughput(figures):
-    return by_size(figures, [(TITLES[op], "operations per second", of(op, "rate"), True) for op in TITLES])
+    wanted = [(title, "operations per second", of(op, "rate"), True) for op, title in measured_titles(figures).items()]
+    return by_size(figures, wanted)
 
 
 def bandwidth(figures):
@@ -172,7 +173,7 @@ def bandwidth(figures):
             axis.plot(*zip(*limits), color="black", linestyle=":", linewidth=1.2, label=label)
             axis.set_ylim(0, min(axis.get_ylim()[1], top * 2))
 
-    wanted = [(TITLES[op], "MB/s", of(op, "mb"), False) for op in TITLES]
+    wanted = [(title, "MB/s", of(op, "mb"), False) for op, title in measured_titles(figures).items()]
     return by_size(figures, wanted, {"Puts": raw_limit})
 
 
@@ -262,8 +263,8 @@ def ratios(figures):
     settings = [at for at in ("paper", "tuned") if f"original:{at}" in figures.systems()]
     if "nezha" not in figures.systems() or not settings:
         return None
-    figure, axes = panels(len(TITLES))
-    for axis, op in zip(axes, TITLES):
+    figure, axes = panels(len(MAIN_RESULTS))
+    for axis, op in zip(axes, MAIN_RESULTS):
         part, title = source_of(figures, op)
         sizes = figures.sizes(part)
         for at, name in enumerate(settings):
@@ -290,19 +291,19 @@ def ratios(figures):
 
 def percentiles(figures):
     """Plots the latency percentiles of one value size."""
-    sizes = figures.sizes()
-    if not sizes:
+    sizes, titles = figures.sizes(), measured_titles(figures)
+    if not titles:
         return None
     size = ONE_SIZE if ONE_SIZE in sizes else sizes[len(sizes) // 2]
-    figure, axes = panels(len(TITLES))
-    for axis, op in zip(axes, TITLES):
+    figure, axes = panels(len(titles))
+    for axis, (op, title) in zip(axes, titles.items()):
         for system in figures.systems():
             values = [figures.middle("sizes", system, size, latency(op, name)) for name in QUANTILES]
             if None not in values:
                 line(axis, system, range(len(QUANTILES)), values)
         axis.set_xticks(range(len(QUANTILES)), QUANTILES.values())
         logarithmic(axis)
-        axis.set_title(f"{TITLES[op]}, values of {size_name(size)}")
+        axis.set_title(f"{title}, values of {size_name(size)}")
         axis.set_ylabel("latency, ms")
         axis.set_xlabel("percentile")
     legend_below(figure, axes)

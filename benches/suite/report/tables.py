@@ -7,7 +7,8 @@ from report import claims
 from report.figures import Spread, Table, by_system, highest, latency, of, text_of
 from units import number, size_name
 
-TITLES = {"put": "Puts", "get": "Linearizable gets", "scan": "Short scans"}
+SHORT_SCANS = {"scan": "First short scans", "scan-settled": "Settled short scans"}
+TITLES = {"put": "Puts", "get": "Linearizable gets"} | SHORT_SCANS
 # The title and the clients of each phase with etcd's client.
 MANY, ONE = "many clients on all members", "one client at the leader"
 ETCD_PHASES = {
@@ -42,6 +43,7 @@ def tables(figures):
         found += [rates(figures, op), ratio_table(figures, op)]
     found += [
         background(figures, "sizes", "load", "Background work after the load"),
+        settling(figures),
         background(figures, "scan", "load", "Background work after the load for the full scan"),
         background(figures, "scan", "restart", "Background work with the memory limit, once the restarted node is ready"),
         background(figures, "scan", "scan", "Background work after the first full scan"),
@@ -55,6 +57,7 @@ def tables(figures):
         ),
         cpu(figures, "put"),
         cpu(figures, "get"),
+        *(scan_costs(figures, op) for op in SHORT_SCANS),
         *raw_tables(figures),
         ycsb(figures),
         memory(figures),
@@ -62,6 +65,12 @@ def tables(figures):
         failovers(figures),
     ]
     return [table for table in found if table]
+
+
+def measured_titles(figures, part="sizes"):
+    """Returns the entries of TITLES that have results. Not every benchmark lets its short scans settle."""
+    cells = [(system, size) for system in figures.systems(part) for size in figures.sizes(part)]
+    return {op: title for op, title in TITLES.items() if any(figures.values(part, *cell, of(op, "rate")) for cell in cells)}
 
 
 def etcd_client(figures):
@@ -131,6 +140,21 @@ def background(figures, part, after, title):
     return by_system(figures, title, note, cell, part)
 
 
+def settling(figures):
+    """Returns a table of the background work that short scans cause."""
+
+    def cell(system, size):
+        text = background_cell(figures, "sizes", "scan", system, size)
+        runs = list(figures.values("sizes", system, size, lambda turn: turn["background"]["scan"]["is_settled"]).values())
+        return text if all(runs) else f"{text} ({runs.count(False)} of {len(runs)} runs did not settle)"
+
+    note = (
+        "The time from the first short scan until the nodes stay idle although the scans continue, and the bytes "
+        "that the busiest node writes in this time. The settled short scans start afterwards, or at the time limit."
+    )
+    return by_system(figures, "Background work until short scans have settled", note, cell)
+
+
 def written(figures, part, title):
     def cell(system, size):
         return number(figures.middle(part, system, size, highest("written")))
@@ -186,6 +210,21 @@ def cpu(figures, op):
 
     note = "Total of the three servers. The CPU time of the load generator is in brackets."
     return by_system(figures, f"CPU per {op}, us", note, cell)
+
+
+def scan_costs(figures, op):
+    def cell(system, size):
+        metrics = ("cpu_us", "client_cpu_us", "read_calls")
+        servers, client, reads = (figures.middle("sizes", system, size, of(op, metric)) for metric in metrics)
+        if servers is None:
+            return "-"
+        return f"{number(servers, 0)} us ({number(client, 0)})" + ("" if reads is None else f", {number(reads, 1)} reads")
+
+    note = (
+        "Totals of the three servers, including their background work. The CPU time of the load generator is in "
+        "brackets. Reads are system calls, whether the page cache or the disk serves them."
+    )
+    return by_system(figures, f"{SHORT_SCANS[op]}: CPU time and reads per scan", note, cell)
 
 
 def raw_tables(figures):
@@ -246,18 +285,18 @@ def ycsb(figures):
 
 def memory(figures):
     """Returns a table of the results with less memory than data."""
-    rows = []
+    rows, titles = [], measured_titles(figures, "memory") or TITLES
     for size in figures.sizes("memory"):
         for system in figures.systems("memory"):
-            rates_ = [figures.middle("memory", system, size, of(op, "rate")) for op in TITLES]
+            rates_ = [figures.middle("memory", system, size, of(op, "rate")) for op in titles]
             rows.append([system, size_name(size)] + [number(rate, 1) for rate in rates_])
-    rows += [[system, "-"] + ["failed"] * len(TITLES) for system in figures.failing("memory")]
+    rows += [[system, "-"] + ["failed"] * len(titles) for system in figures.failing("memory")]
     note = (
         "Results with more data than memory. A control group limits the memory of the processes and their "
         "page cache. In failed turns, the kernel killed a node that exceeded the limit, or a node did not "
         "respond. The results file contains the reason."
     )
-    columns = ["system", "value", *TITLES.values()]
+    columns = ["system", "value", *titles.values()]
     return Table("With little memory, operations per second", note, columns, rows) if rows else None
 
 

@@ -8,7 +8,7 @@ import subprocess
 import time
 
 from clusters import NODES, Exited, Failed, Nezha, die_with_parent, proc_value, say, wait_for
-from memory_limit import MemoryLimit
+from scale.memory_limit import MemoryLimit
 from stage import Stage
 from units import KIB, MIB, number
 

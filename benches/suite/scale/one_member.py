@@ -7,9 +7,9 @@ import signal
 import time
 
 from clusters import Failed, say, tree_bytes
-from memory_limit import drop_page_cache
 from scale.disk import read_rates
 from scale.members import NO_TIMEOUT, Step, check_exit, seconds_of
+from scale.memory_limit import drop_page_cache
 from stage import figures_of
 from units import KIB, MIB, median, parse_size
 

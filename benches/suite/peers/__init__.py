@@ -1,0 +1,1 @@
+"""Nezha next to PostgreSQL, MongoDB, NATS and Ceph."""
