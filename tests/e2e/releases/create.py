@@ -1,11 +1,13 @@
 """Writes testdata/VERSION.tar.xz for test_data.py, with the programs in NEZHA_BIN_DIR (default: target/release). Takes six minutes.
 
-The script fails if the data lacks a kind of file, of log request or of system row that the source code defines.
+The script fails if the data lacks a kind of file, of value record, of log request or of system row that the source code defines.
 """
 
 import base64
 import json
 import os
+import pathlib
+import random
 import re
 import shutil
 import signal
@@ -23,8 +25,13 @@ TTL = 1_000_000
 # Address of the other members. No test listens on it, so the calls of a member from an archive disturb none.
 OTHERS = "127.53.0.1"
 FILES = ["IDENTITY", "PEERS", "CURRENT", "log/*.log", "store-*/MARKS", "store-*/values/*", "store-*/index/*.sst"]
+# kvd cannot compress this value, but xz removes its copies, so they take space on disk and none in the archive.
+BLOCK = random.Random(0).randbytes(16 << 10).decode("latin-1")
 # A transaction that fills a segment of the log, and stores almost nothing.
-FILLER = {"success": [{"request_put": {"key": "filler"}}], "failure": [{"request_put": {"key": "filler", "value": "f" * (1 << 20)}}]}
+FILLER = {
+    "success": [{"request_put": {"key": "filler"}}],
+    "failure": [{"request_put": {"key": f"filler/{number}", "value": BLOCK}} for number in range(64)],
+}
 # Only the upgrade of a cluster writes this request; test_upgrade.py tests it.
 UNUSED_REQUESTS = {"RaiseFeatureLevel"}
 
@@ -84,7 +91,8 @@ def write_users(member):
 
 
 def write_keys(member, prefix, lease):
-    """Writes values that the index stores and larger ones, with each kind of operation."""
+    """Writes values that the index stores and larger ones, compressible or not, with each kind of operation."""
+    put(member, f"{prefix}/random", BLOCK[:2000])
     for letter in "xy":
         for size in (0, 10, 2000):
             put(member, f"{prefix}/{size}/\0\xff", letter * size)
@@ -107,8 +115,8 @@ def write_keys(member, prefix, lease):
 def write_log(member):
     import_etcd(member)
     # The leader trims only a large bucket of the history.
-    for size in (2 << 20, 0):
-        put(member, "trimmed", "t" * size)
+    for value in [BLOCK] * 128 + [""]:
+        put(member, "trimmed", value)
     write_keys(member, "compacted", 10)
     member.ok("kv/compaction", {"revision": "now-2"})
     write_keys(member, "anonymous", 20)
@@ -157,9 +165,11 @@ def write_all(root):
         for name in ("chain", "single"):
             save_state(backups / name, member.state())
         write_keys(member, "unflushed", 40)
-        member.options += ("--lagging-log-bytes-max=1MiB",)
+        # From this restart on, the directory mixes both codecs.
+        member.options += ("--lagging-log-bytes-max=1MiB", "--compression=zstd")
         save_directory(member, directories / "killed", signal.SIGKILL)
 
+        put(member, "before-gc", "z" * 2000)
         # The member keeps the log for the stopped backup, up to --lagging-log-bytes-max.
         for _ in range(4):
             member.ok("kv/txn", FILLER)
@@ -177,8 +187,19 @@ def write_all(root):
         save_state(directories / "recovered", member.state())
 
 
+def missing_records(lines):
+    """Returns the pairs of folder and encoding for which the dumps list no value record."""
+    missing = {(folder, encoding) for folder in ("log", "values") for encoding in ("compressed", "uncompressed")}
+    for line in lines:
+        if line["item"] == "segment":
+            folder = pathlib.Path(line["file"]).parent.name
+        elif line["item"] == "record" and line["value_bytes"] > 0:
+            missing.discard((folder, "compressed" if line["stored_bytes"] < line["value_bytes"] else "uncompressed"))
+    return {f"{encoding} record in {folder}/" for folder, encoding in missing}
+
+
 def missing_kinds(directories):
-    """Returns the kinds of files, requests and rows that no directory has."""
+    """Returns the kinds of files, records, requests and rows that no directory has."""
     lines = [line for directory in directories.iterdir() if directory.is_dir() for line in dump(directory)]
     oneofs = "".join(re.findall(r"oneof \w+ \{(.*?)\}", (ROOT / "proto/schema/nezha/log/v1/request.proto").read_text(), re.DOTALL))
     requests = {name.title().replace("_", "") for name in re.findall(r"(\w+) = \d+;", oneofs)}
@@ -190,7 +211,7 @@ def missing_kinds(directories):
     files = {pattern for pattern in FILES if not list(directories.glob(f"*/{pattern}"))}
     parts = {"footer", "change"} - {line["item"] for line in lines}
     snapshot = set() if any(line.get("installed_at") for line in lines) else {"installed snapshot"}
-    return requests - UNUSED_REQUESTS | tables | files | parts | snapshot
+    return requests - UNUSED_REQUESTS | tables | files | parts | snapshot | missing_records(lines)
 
 
 def main():
