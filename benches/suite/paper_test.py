@@ -165,6 +165,15 @@ class Resumption(unittest.TestCase):
         self.assertEqual([len(self.go(self.chosen("--minutes", "0.4"))) for _ in range(3)], [3, 2, 0])
 
 
+class Modes(unittest.TestCase):
+    def test_the_options_of_each_mode_are_enough_to_create_a_cluster(self):
+        # `bench-peers` creates its clusters itself.
+        for mode in run.BENCHMARKS.keys() - {"bench-peers"}:
+            with self.subTest(mode), tempfile.TemporaryDirectory() as folder:
+                chosen = options(mode, "--work-dir", folder, "--kvd", "/bin/true")
+                self.assertEqual(stage.Stage(chosen).cluster("nezha").store, "nezha")
+
+
 class Arithmetic(unittest.TestCase):
     def test_geometric_mean(self):
         self.assertAlmostEqual(figures.geometric_mean([2, 8]), 4)
@@ -284,7 +293,7 @@ class Parts(unittest.TestCase):
 
     def setUp(self):
         self.folder = self.enterContext(tempfile.TemporaryDirectory())
-        self.cluster = mock.MagicMock(paper.Nezha, store="nezha", driver="nezha", members="leader")
+        self.cluster = mock.MagicMock(paper.Nezha, store="nezha", driver="nezha", members=None)
         self.cluster.directory = pathlib.Path(self.folder)
         self.cluster.pids.return_value = ["self"]
         self.cluster.written.return_value = [0]
@@ -316,7 +325,8 @@ class Parts(unittest.TestCase):
     def turn(self, mode, part, system="nezha"):
         self.cluster.store, self.cluster.options, self.cluster.written.return_value = system, [], [0]
         turn = Turn(part, system, 1024, 0)
-        return line(turn, **self.suite(mode, "--seconds", "0").turn(turn, 1e-9))
+        with mock.patch.object(paper, "WRITE_PAUSE", 0):
+            return line(turn, **self.suite(mode, "--seconds", "0").turn(turn, 1e-9))
 
     def test_the_history_is_off_only_next_to_the_baselines(self):
         for mode, expected in {"paper": ["--history=off"], "bench": []}.items():
@@ -326,7 +336,7 @@ class Parts(unittest.TestCase):
     def test_the_first_table_has_the_client_of_etcd(self):
         self.cluster.driver = "etcd"
         ours, theirs = (self.turn("bench", "etcd", system) for system in plan.ETCD_SYSTEMS)
-        self.assertEqual(self.loads[1:5], [(128, "all"), (1, "leader"), (1, "leader"), (128, "all")])
+        self.assertEqual(self.loads[:5], [(128, "leader"), (128, "all"), (1, "leader"), (1, "leader"), (128, "all")])
         theirs["ops"]["put-one"] |= {"rate": 50, "cpu_us": 9}
         rows = tables.tables(figures.Figures([ours, theirs]))[0].rows
         self.assertEqual(rows[3], ["Puts", "etcd-client, one client at the leader", "2.00 (7 / 9 us)"])

@@ -78,7 +78,6 @@ class Stage:
             binary = self.program(program)
         cluster = kind(binary, self.work / "data" / system.replace(":", "-"), node_count)
         cluster.store, cluster.driver, cluster.options = system, driver, options
-        cluster.members = self.options.members
         return cluster
 
     def run(self, program, arguments, cluster=None, timeout=600):
@@ -125,7 +124,7 @@ class Stage:
         if cluster.driver == "nezha":
             program, command = "kvctl", ["bench", "ycsb"]
         else:
-            program, command = "ycsb", ["--driver", cluster.driver, "--members", cluster.members]
+            program, command = "ycsb", ["--driver", cluster.driver, "--members", cluster.members or self.options.members]
         result = self.json(program, command + arguments, cluster, timeout=properties["maxexecutiontime"] + warmup + 180)
         return result | {"latency_us": {name: op["latency_us"] for name, op in result["operations"].items()}}
 
