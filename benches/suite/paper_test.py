@@ -25,7 +25,7 @@ from results import Results
 from scale import memory_limit
 
 RECORDED = pathlib.Path(__file__).parent / "report/testdata/bench.jsonl"
-PUBLISHED = pathlib.Path(__file__).parents[1] / "results/paper.jsonl"
+PUBLISHED = pathlib.Path(__file__).parents[1] / "results"
 ONLY_SIZES = "--time-systems none --failover-systems none --etcd-sizes none --repetitions 2".split()
 LATENCY = {"latency_us": {"p99": 1}}
 HAS_PLOTS = all(map(importlib.util.find_spec, ("jinja2", "matplotlib")))
@@ -457,7 +457,7 @@ class Page(unittest.TestCase):
 
         from report import plots
 
-        published = figures.Figures(Results(PUBLISHED).lines)
+        published = figures.Figures(Results(PUBLISHED / "paper.jsonl").lines + Results(PUBLISHED / "ycsb.jsonl").lines)
         styles = collections.defaultdict(set)
         for draw in (plots.main_results, plots.ratios, plots.ycsb):
             for bars, label in zip(*draw(published).axes[0].get_legend_handles_labels()):
@@ -478,7 +478,7 @@ class Page(unittest.TestCase):
     def test_ycsb_alone_has_one_table_and_one_plot_that_state_the_volume(self):
         from report import plots
 
-        ycsb = figures.Figures([line for line in Results(PUBLISHED).lines if line.get("part", "ycsb") == "ycsb"])
+        ycsb = figures.Figures(Results(PUBLISHED / "ycsb.jsonl").lines)
         (table,) = tables.tables(ycsb)
         (plot,) = filter(None, (draw(ycsb) for _, draw in plots.PLOTS.values()))
         for text in (table.note, plot.texts[0].get_text()):
