@@ -51,7 +51,7 @@ class Stage:
         self.work.mkdir(parents=True, exist_ok=True)
 
     def program(self, name):
-        """Returns the path of h2load or of a program of this project. Raises Failed if it is missing."""
+        """Returns the absolute path of h2load or of a program of this project. Raises Failed if it is missing."""
         if name == "h2load":
             if path := shutil.which(name):
                 return path
@@ -59,7 +59,7 @@ class Stage:
         path = self.options.kvd if name == "kvd" and self.options.kvd else self.options.bin_dir / name
         if not os.path.exists(path):
             raise Failed(f"{path} not found; build it with: make build-bench")
-        return path
+        return os.path.abspath(path)
 
     def cluster(self, system, node_count=NODES):
         """Creates a cluster of one of SYSTEMS, or of a baseline such as original:tuned. Does not start it."""

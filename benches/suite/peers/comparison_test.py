@@ -1,10 +1,13 @@
 """Checks the order of the runs, and the table. The tests start no store, and their results are invented."""
 
+import contextlib
+import pathlib
+import tempfile
 import types
 import unittest
 
 import run
-from peers import comparison
+from peers import comparison, stores
 from units import KIB
 
 OPTIONS = run.parse(["bench-peers", "--systems", "nezha,postgresql,ceph", "--sizes", "16KiB", "--repetitions", "2"])
@@ -32,6 +35,18 @@ class Comparison(unittest.TestCase):
             comparison.missing_turns(OPTIONS, results_of(*complete, *failed, line("ceph"))),
             [(0, "postgresql"), (0, "ceph"), (1, "ceph"), (1, "postgresql"), (1, "nezha")],
         )
+
+    def test_kvd_is_found_at_a_relative_path(self):
+        """Regression: `make bench-peers` looked for target/release/target/release/kvd."""
+        with tempfile.TemporaryDirectory() as directory, contextlib.chdir(directory):
+            kvd = pathlib.Path("bin/kvd")
+            kvd.parent.mkdir()
+            kvd.write_text("#!/bin/sh\necho kvd 1.2.3\n")
+            kvd.chmod(0o755)
+            for option in ("--bin-dir=bin", "--kvd=bin/kvd"):
+                with self.subTest(option):
+                    stage = comparison.Comparison(run.parse(["bench-peers", "--work-dir=work", option]))
+                    self.assertEqual(stores.Nezha(stage).version(), "1.2.3")
 
     def test_a_lead_below_one_is_a_loss_against_the_best_store_for_rates_and_for_costs(self):
         results = results_of(
