@@ -424,7 +424,7 @@ mod tests {
             ..start_of_0_3.clone()
         };
         let refused = port.announce_start(Request::new(start_of_0_3)).await.unwrap_err();
-        assert!(refused.message().contains("upgrade through 0.4"), "{refused}");
+        assert!(refused.message().contains("upgrade through 0.5"), "{refused}");
         port.announce_start(Request::new(start_of_0_4)).await.unwrap();
     }
 

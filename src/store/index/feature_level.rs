@@ -28,10 +28,12 @@ pub const WRITE_IDS: u32 = 5;
 pub const PREPARED_SEGMENTS: u32 = 6;
 /// Value records may be compressed.
 pub const COMPRESSION: u32 = 7;
+/// Level of all changes in version 0.6, which docs/operating/upgrades.md lists.
+pub const V0_6: u32 = 8;
 /// Highest level that this build can apply.
-const LEVEL_MAX: u32 = COMPRESSION;
-/// Highest level of 0.4, the oldest release that may share a cluster with this build.
-const OLDEST_PEER: u32 = PREPARED_SEGMENTS;
+const LEVEL_MAX: u32 = V0_6;
+/// Highest level of 0.5, the oldest release that may share a cluster with this build.
+const OLDEST_PEER: u32 = COMPRESSION;
 
 /// Data needs a newer build.
 #[derive(Debug, thiserror::Error)]

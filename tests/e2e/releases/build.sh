@@ -1,7 +1,7 @@
 #!/bin/bash
 # Builds kvd and kvctl of the last release once, as they shipped, and prints their folder in ~/.cache/nezha.
 set -euo pipefail
-COMMIT=fd327699
+COMMIT=69b88e21
 cd "$(dirname "$0")/../../.."
 folder=${XDG_CACHE_HOME:-$HOME/.cache}/nezha/release-$COMMIT
 

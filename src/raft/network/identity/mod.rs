@@ -362,8 +362,8 @@ mod tests {
         follower.peers.record_start(2, 5, 0, 1, "").unwrap();
         let mut request = MetadataMap::new();
         member(7, 2).sign(&mut request, 1);
-        // The highest levels of 0.2, 0.3 and 0.4.
-        for (feature_level, is_accepted) in [(3, false), (5, false), (6, true)] {
+        // The highest levels of 0.2, 0.4 and 0.5.
+        for (feature_level, is_accepted) in [(3, false), (6, false), (7, true)] {
             let leader = IdentifyResponse {
                 node_id: 2,
                 feature_level,

@@ -36,7 +36,7 @@ pub fn check_start(start: &AnnounceStartRequest) -> Result<(), Status> {
 /// Returns the refusal of `peer`. Both sides log it, so its text must make sense to either.
 pub(super) fn too_old(peer: &str) -> Status {
     Status::failed_precondition(format!(
-        "{peer} runs Nezha 0.3 or older, which cannot share a cluster with releases after 0.4. Next: \
-         upgrade through 0.4, on all members; see docs/operating/upgrades.md"
+        "{peer} runs Nezha 0.4 or older, which cannot share a cluster with releases after 0.5. Next: \
+         upgrade through 0.5, on all members; see docs/operating/upgrades.md"
     ))
 }
