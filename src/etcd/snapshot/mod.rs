@@ -131,8 +131,8 @@ async fn start(service: Arc<SnapshotService>, call: CallContext) -> Result<Body,
     Ok(grpc_body(messages.chain(status.map(Err))))
 }
 
-/// Waits until this member has all acknowledged writes. As in etcd, a member without a majority continues,
-/// because operators then need its data most.
+/// Waits until a leader confirms that this member has all acknowledged writes.
+/// Unlike etcd, fails without a leader.
 async fn catch_up(service: &SnapshotService, call: &CallContext) -> Result<(), CallError> {
     let SnapshotService {
         responder,
@@ -144,24 +144,18 @@ async fn catch_up(service: &SnapshotService, call: &CallContext) -> Result<(), C
     let mut attempt = call.clone();
     attempt.deadline = now + call.deadline.saturating_duration_since(now) / 2;
     while let Err(error) = readiness.wait_readable(false, &attempt).await {
-        let has_leader = responder.leader_info().leader.is_some();
-        let is_ready = readiness.is_ready();
-        if is_ready {
+        if readiness.is_ready() {
             // Fails immediately if this member may serve no read at all.
             readiness.wait_readable(true, call).await?;
         }
         if Instant::now() >= attempt.deadline.min(now + timing.outage()) {
-            if has_leader {
+            if responder.leader_info().leader.is_some() {
                 return Err(error);
             }
-            if !is_ready {
-                // It may lack even the users. After NOT_READY, etcdctl would retry for many minutes.
-                let reason = "no leader since the start of this member; start a majority of the members, or \
-                              see `kvd recover --help`";
-                return Err(errors::invalid_state(&responder.name, reason, None));
-            }
-            tracing::warn!("no leader: the snapshot for etcd may lack the latest writes");
-            break;
+            // After UNAVAILABLE, etcdctl would retry for many minutes.
+            let reason = "no leader, so a snapshot could lack acknowledged writes; start a majority of the \
+                          members, or see `kvd recover --help`";
+            return Err(errors::invalid_state(&responder.name, reason, None));
         }
         sleep(RETRY_INTERVAL).await;
     }

@@ -91,11 +91,12 @@ def test_three_members(start):
     assert "request timed out" in str(first) or int(first["result"]["header"]["revision"]) >= nezha.known["now"]
 
     nezha.use(follower, TIMEOUT)
+    assert save(nezha, file)["totalKey"] >= 2000
     for node in set(nezha.nodes) - {follower}:
         nezha.signal(node, signal.SIGKILL)
-    assert save(nezha, file)["totalKey"] >= 2000
-    wait_for("the warning", lambda: "may lack the latest writes" in (nezha.directory / f"n{follower + 1}.log").read_text())
+    refuses = lambda: "could lack acknowledged writes" in str(nezha.call(PATH, {}))
+    wait_for("the error of a member without a leader", refuses)
     if IS_COMPLETE:
         nezha.signal(follower, signal.SIGKILL)
         nezha.execute(follower)
-        wait_for("the error of a restarted member", lambda: "no leader since the start" in str(nezha.call(PATH, {})))
+        wait_for("the error of a restarted member", refuses)
