@@ -193,6 +193,10 @@ mod tests {
             (not_leader("n1", 7, Some(hint)), Reason::NotLeader),
             (not_leader("n1", 7, None), Reason::NoLeader),
             (outcome_unknown("n1", "deadline passed"), Reason::OutcomeUnknown),
+            (
+                response_failed("n1", &refused(Reason::LimitExceeded, "response too large")),
+                Reason::AppliedWithoutResponse,
+            ),
             (timed_out("n1", "a leader"), Reason::TimedOut),
             (not_ready("n1", "applied 3 of 9"), Reason::NotReady),
             (stopping("n1"), Reason::Stopping),

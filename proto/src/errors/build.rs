@@ -56,15 +56,15 @@ pub fn outcome_unknown(node: &str, cause: &str) -> CallError {
     proposed(Reason::OutcomeUnknown, node, text, cause)
 }
 
-/// The write took effect, but its response failed with `error`.
+/// The write took effect, but its response failed with `error`, which would imply that nothing was changed.
 pub fn response_failed(node: &str, error: &ApiError) -> CallError {
     let cause = &error.message;
     let text = format!(
         "{node}: the write took effect, but its response failed: {cause}; read instead of repeating it"
     );
     let reason = match error.reason {
-        // Final: a retry would fail too.
-        Some(Reason::LimitExceeded) => Reason::LimitExceeded,
+        // Final: asking for the outcome would fail too.
+        Some(Reason::LimitExceeded) => Reason::AppliedWithoutResponse,
         _ => Reason::OutcomeUnknown,
     };
     proposed(reason, node, text, cause)

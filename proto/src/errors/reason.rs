@@ -38,6 +38,8 @@ reasons! {
     NoLeader: "NO_LEADER", Unavailable, true;
     /// The write was proposed, and the server does not know whether it takes effect.
     OutcomeUnknown: "OUTCOME_UNKNOWN", DeadlineExceeded, false;
+    /// The write took effect, but its response exceeds a limit.
+    AppliedWithoutResponse: "APPLIED_WITHOUT_RESPONSE", Unknown, false;
     /// The deadline passed before the command was proposed or the read was confirmed.
     TimedOut: "TIMED_OUT", Unavailable, true;
     /// The member is still catching up after a start, cannot apply committed entries, or has other
@@ -87,7 +89,7 @@ reasons! {
     RevisionCompacted: "REVISION_COMPACTED", OutOfRange, false;
     /// The requested revision does not exist yet.
     RevisionInFuture: "REVISION_IN_FUTURE", OutOfRange, false;
-    /// The request or its response exceeds another limit, which the error states.
+    /// The request or its response exceeds another limit, which the error states. Nothing was changed.
     LimitExceeded: "LIMIT_EXCEEDED", InvalidArgument, false;
     /// Authentication is on, and the call has neither a token nor the certificate of a user.
     UserRequired: "USER_REQUIRED", Unauthenticated, false;

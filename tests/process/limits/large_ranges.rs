@@ -407,3 +407,26 @@ fn a_response_is_reset_after_its_lifetime() {
         assert_eq!(watch.next_value().await, "new");
     });
 }
+
+#[test]
+fn a_transaction_that_has_written_is_not_reported_as_invalid() {
+    let cluster = Cluster::serving_steadily(2);
+    block_on(async {
+        let conn = cluster.nodes[0].conn();
+        conn.put_surely("k", vec![0; 1 << 20]).await;
+        // One of the members forwards the call.
+        for node in &cluster.nodes {
+            let put = Operation::RequestPut(PutRequest {
+                key: node.name.clone().into(),
+                value: "written".into(),
+                ..PutRequest::default()
+            });
+            let reads = vec![Operation::RequestRange(all_keys()); 80];
+            let txn = txn_of([put].into_iter().chain(reads));
+            let status = client(&node.conn()).txn(txn).await.unwrap_err();
+            assert_eq!(status.code(), Code::Unknown, "{status}");
+            assert!(status.message().contains("the write took effect"), "{status}");
+            assert_eq!(conn.get(&node.name).await.unwrap().value, "written");
+        }
+    });
+}

@@ -48,14 +48,15 @@ impl KvHandler {
             _ => {}
         }
         let super_version = self.store.super_version();
-        let hash = self
-            .readers
-            .run(&call, move || read_back(&super_version, keys))
-            .await?;
+        let read = self.readers.run(&call, move || read_back(&super_version, keys));
+        let hash = read
+            .await
+            .and_then(|hash| hash.map_err(|error| self.responder.local_store_error(&error)))
+            .map_err(|error| errors::response_failed(&self.responder.name, &error))?;
         Ok(ImportResponse {
             header: Some(self.responder.header(result.revision)),
             discarding,
-            hash: hash.map_err(|error| self.responder.local_store_error(&error))?,
+            hash,
         })
     }
 
