@@ -61,7 +61,8 @@ def to_nezha(etcd, nezha, source):
         file = etcd.data_dir(0) / "member/snap/db"
     else:
         save(etcd, file)
-    report = json.loads(output(KVCTL, f"--endpoints={nezha.endpoint(0)}", "-wjson", "import", f"--file={file}"))
+    options = ["--accept-loss"] if source == "stopped" else []
+    report = json.loads(output(KVCTL, f"--endpoints={nezha.endpoint(0)}", "-wjson", "import", f"--file={file}", *options))
     assert report["source_revision"] == revision
     if etcd.headers:
         login(nezha)

@@ -137,6 +137,7 @@ def test_changes(etcd, nezha):
 
     for change, text in [
         (lambda: ok(etcd, "kv/put", key="a/3"), "the key a/3 was written"),
+        (lambda: ok(etcd, "kv/put", key="a/3"), "copied 304 of 304 keys"),
         (lambda: ok(etcd, "kv/deleterange", key="a/4"), "the key a/4 was deleted"),
         (lambda: ok(etcd, "kv/deleterange", key="a/1"), "the key a/1 was deleted"),
         (lambda: ok(etcd, "lease/grant", ID=9, TTL=3600), "9 was granted"),
@@ -225,7 +226,9 @@ def test_files(start, etcd):
     expected = rows(etcd)
     kvctl(nezha, "import", "--file", etcd.data_dir(0) / "member/snap/db", code=2, text="is in use")
     etcd.signal(0, signal.SIGTERM)
-    imported = json.loads(kvctl(nezha, "import", "--file", etcd.data_dir(0) / "member/snap/db", text="no checksum"))
+    kvctl(nezha, "import", "--file", etcd.data_dir(0) / "member/snap/db", code=2, text="no checksum")
+    assert ok(nezha, "kv/range", **ALL)["header"]["revision"] == "1"
+    imported = json.loads(kvctl(nezha, "import", "--file", etcd.data_dir(0) / "member/snap/db", "--accept-loss"))
     assert [imported["keys"], imported["source_revision"], rows(nezha)] == [301, etcd.known["now"], expected]
     ok(nezha, "kv/deleterange", **ALL)
     back_up()

@@ -35,9 +35,6 @@ expiring), and 13 if the copy differs or another import replaced this one.
 JSON keys: keys, bytes, leases, users, roles, auth_enabled and source_revision of the snapshot;
 expired_leases, revision.";
 
-const UNFINISHED: &str = "if `kvctl status` reports an unfinished import, run this command again, or discard \
-                          the copy with `kvctl import --abort`";
-
 /// Arguments of `kvctl import`.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -46,6 +43,9 @@ pub struct ImportArgs {
     /// Snapshot from `etcdctl snapshot save`
     #[arg(long)]
     file: Option<PathBuf>,
+    /// Import a file without a checksum, such as etcd's member/snap/db, which may lack the latest writes
+    #[arg(long, conflicts_with_all = ["source", "abort"])]
+    accept_loss: bool,
     #[command(flatten)]
     source: SourceArgs,
     /// Discard an unfinished import, so that the empty cluster can serve clients again
@@ -102,20 +102,20 @@ pub async fn run(context: &Context, args: ImportArgs) -> Result<(), CliError> {
         },
     };
     let snapshot = EtcdSnapshot::open(file).map_err(read_error)?;
-    if !snapshot.has_checksum {
+    if !snapshot.has_checksum && !args.accept_loss {
         if source.is_some() {
             return Err(read_error(Error::Checksum));
         }
-        nezha_support::errln!(
-            "warning: {name} has no checksum. A file from etcd's data directory lacks the last writes unless \
-             its member was up to date and has stopped normally"
-        );
+        return Err(CliError::Usage(format!(
+            "{name} has no checksum, so it may lack acknowledged writes; nothing was changed. Next: start \
+             etcd, and import a file from `etcdctl snapshot save`; or add --accept-loss"
+        )));
     }
     let keys = || snapshot.keys().map(|pair| pair.map_err(read_error));
     target.check_limits(&snapshot, keys())?;
-    context.progress.set(UNFINISHED);
-    target.begin(&snapshot).await?;
+    target.prepare(&snapshot)?;
     let copy = async {
+        target.begin(&snapshot).await?;
         target.copy(&snapshot.leases, keys()).await?;
         let expired = match &source {
             Some(source) => source.check_unchanged(&snapshot).await?,
@@ -123,10 +123,7 @@ pub async fn run(context: &Context, args: ImportArgs) -> Result<(), CliError> {
         };
         Ok((expired.len(), target.finish(&expired).await?))
     };
-    let (expired_leases, revision) = copy.await.map_err(|error: CliError| CliError::Member {
-        exit: error.exit(),
-        text: format!("{error}\n{UNFINISHED}"),
-    })?;
+    let (expired_leases, revision) = copy.await.map_err(|error| with_progress(context, &error))?;
     context.progress.clear();
     let imported = ImportJson {
         keys: snapshot.key_count,
@@ -140,6 +137,14 @@ pub async fn run(context: &Context, args: ImportArgs) -> Result<(), CliError> {
         revision,
     };
     show(context, &imported)
+}
+
+/// Adds to `error` how far the import has got.
+fn with_progress(context: &Context, error: &CliError) -> CliError {
+    CliError::Member {
+        exit: error.exit(),
+        text: format!("{error}\n{}", context.progress.text().unwrap_or_default()),
+    }
 }
 
 fn show(context: &Context, imported: &ImportJson) -> Result<(), CliError> {

@@ -112,11 +112,8 @@ impl<'a> EtcdSource<'a> {
     /// Checks that the source still has the data of `snapshot`, except for leases that have ended, which it
     /// returns. They expire even if all clients have stopped.
     pub async fn check_unchanged(&self, snapshot: &EtcdSnapshot) -> Result<Vec<Lease>, CliError> {
-        if auth_status(&self.client).await? != self.auth_status {
+        if !self.has_same_users(snapshot).await? {
             return Err(changed("users or roles differ"));
-        }
-        if self.auth_status.is_none() && snapshot.auth.enabled {
-            nezha_support::errln!("warning: etcd before 3.5 does not report whether its users have changed");
         }
         let last = revision(&self.client).await?;
         let listed = self
@@ -137,6 +134,20 @@ impl<'a> EtcdSource<'a> {
             self.check_events(snapshot.revision, last, &ended).await?;
         }
         Ok(ended)
+    }
+
+    /// Whether the source still has the users and roles of `snapshot`.
+    async fn has_same_users(&self, snapshot: &EtcdSnapshot) -> Result<bool, CliError> {
+        if self.auth_status.is_some() {
+            return Ok(auth_status(&self.client).await? == self.auth_status);
+        }
+        // Before etcd 3.5, only another snapshot shows a changed password.
+        revision(&self.client).await?;
+        let later = EtcdSnapshot::open(self.download().await?).map_err(|error| CliError::Member {
+            exit: Exit::Corruption,
+            text: format!("cannot read the second snapshot of the source: {error}"),
+        })?;
+        Ok(later.auth == snapshot.auth)
     }
 
     /// Checks that each event after the revision `checked`, up to `last`, deletes a key of an `ended` lease.

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::future::select_ok;
@@ -46,6 +47,8 @@ pub struct ImportTarget<'a> {
     last_step: ImportRequest,
     /// Number of copied keys of each lease.
     lease_keys: HashMap<i64, u64>,
+    /// Number of keys that the target has confirmed.
+    copied_keys: AtomicUsize,
 }
 
 impl<'a> ImportTarget<'a> {
@@ -71,6 +74,7 @@ impl<'a> ImportTarget<'a> {
                 ..ImportRequest::default()
             },
             lease_keys: HashMap::new(),
+            copied_keys: AtomicUsize::new(0),
         })
     }
 
@@ -120,8 +124,8 @@ impl<'a> ImportTarget<'a> {
         Ok(())
     }
 
-    /// Begins the import of `snapshot`. The target then has no keys and leases, and rejects other clients.
-    pub async fn begin(&mut self, snapshot: &EtcdSnapshot) -> Result<(), CliError> {
+    /// Takes the counts, users and roles for the first and the last step from `snapshot`. Sends nothing.
+    pub fn prepare(&mut self, snapshot: &EtcdSnapshot) -> Result<(), CliError> {
         let last = &mut self.last_step;
         let auth = snapshot.auth.clone();
         last.key_count = snapshot.key_count;
@@ -144,8 +148,24 @@ impl<'a> ImportTarget<'a> {
             let text = "too many users and roles: limit about 25,000 users or 100,000 permissions";
             return Err(refused(text.to_owned()));
         }
+        Ok(())
+    }
+
+    /// Begins the import of `snapshot`. The target then has no keys and leases, and rejects other clients.
+    pub async fn begin(&self, snapshot: &EtcdSnapshot) -> Result<(), CliError> {
+        self.record_copied(0);
         self.begin_at(snapshot.revision.cast_unsigned() + REVISION_BUMP)
             .await
+    }
+
+    /// Counts `keys` more keys as copied, for the message after an error, a timeout or Ctrl-C.
+    fn record_copied(&self, keys: usize) {
+        let copied = self.copied_keys.fetch_add(keys, Ordering::Relaxed) + keys;
+        self.context.progress.set(format!(
+            "copied {copied} of {} keys; if `kvctl status` reports an unfinished import, run this command \
+             again, or discard the copy with `kvctl import --abort`",
+            self.last_step.key_count
+        ));
     }
 
     async fn begin_at(&self, revision: u64) -> Result<(), CliError> {
@@ -250,7 +270,11 @@ impl<'a> ImportTarget<'a> {
         &self,
         requests: impl Iterator<Item = Result<ImportRequest, CliError>>,
     ) -> Result<(), CliError> {
-        let send = |request| async move { self.send(&request).await.map(drop) };
+        let send = |request: ImportRequest| async move {
+            self.send(&request).await?;
+            self.record_copied(request.keys.len());
+            Ok(())
+        };
         stream::iter(requests)
             .try_for_each_concurrent(CONCURRENT_STEPS, send)
             .await
