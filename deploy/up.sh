@@ -18,7 +18,7 @@ fail() {
 restore() (
     [ -n "$backup" ] || fail "no backup to restore: set NEZHA_BACKUP"
     [[ $backup != /* || -d $backup ]] || fail "folder not found: $backup"
-    # A member with data would ignore the backup, and the restore would seem to succeed.
+    # A member with data from the same restore would keep it, and the restore would seem to succeed.
     volumes=$(docker volume ls --quiet --filter "label=com.docker.compose.project=${COMPOSE_PROJECT_NAME:-nezha}")
     [ -z "$volumes" ] || fail "a restore needs empty members: 'make down VOLUMES=delete' deletes their data"
     deploy/compose.sh --file deploy/compose-restore.yaml up --detach n1 n2 n3

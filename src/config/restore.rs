@@ -11,8 +11,8 @@ use super::membership::Bootstrap;
 #[derive(Debug, Clone, PartialEq, Args)]
 pub struct RestoreOptions {
     /// Create the cluster from this backup: a file, a folder, or s3://BUCKET/PATH. Set it on all members of
-    /// --initial-cluster; the one whose name sorts first reads the backup. Members that already have data
-    /// ignore it
+    /// --initial-cluster; the one whose name sorts first reads the backup. A member that has data
+    /// restores nothing, and refuses other restore options than those of its first start
     #[arg(long, value_name = "TARGET", help_heading = "Restore")]
     pub restore_from: Option<String>,
     /// Restore the state at this time, to within a second, such as 2026-12-24T18:30:00Z [default: the newest]
@@ -57,6 +57,21 @@ impl RestoreOptions {
             RestorePoint::Time(time_ms) => format!("--restore-at={}", format_time(time_ms)),
         };
         format!("{state}, --restore-keep-revision={}", self.restore_keep_revision)
+    }
+
+    /// Returns all of these options as a command line; empty without a restore. Data directories record this
+    /// text, so it must stay the same in later releases.
+    pub fn command_line(&self) -> String {
+        let Some(target) = &self.restore_from else {
+            return String::new();
+        };
+        let options = [
+            Some(format!("--restore-from={}", target.trim_end_matches('/'))),
+            (self.restore_at).map(|time_ms| format!("--restore-at={}", format_time(time_ms))),
+            (self.restore_revision).map(|revision| format!("--restore-revision={revision}")),
+            (self.restore_keep_revision).then(|| "--restore-keep-revision".to_owned()),
+        ];
+        Vec::from_iter(options.into_iter().flatten()).join(" ")
     }
 
     /// Returns the state to restore.

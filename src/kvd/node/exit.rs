@@ -49,6 +49,20 @@ pub enum NodeError {
     /// `--restore-from` failed.
     #[error("restoring the backup failed: {0}")]
     Restore(#[from] RestoreError),
+    /// The data directory was created with other restore options.
+    #[error(
+        "cannot restore with {given}: {dir} has data that was created with {recorded}; nothing was changed. \
+         Next: to restore, stop all members and start them with empty data directories; to keep this data, \
+         remove the restore options"
+    )]
+    OtherRestore {
+        /// The value of `--data-dir`.
+        dir: String,
+        /// The restore options of the member's first start.
+        recorded: String,
+        /// The restore options of this start.
+        given: String,
+    },
     /// Raft did not start.
     #[error(transparent)]
     Raft(#[from] StartError),
@@ -78,7 +92,7 @@ pub enum NodeError {
     #[error(
         "{0} has the data of etcd, which Nezha cannot use in place; nothing was changed. Next: stop all \
          members, rename their directories, start them empty, and run `kvctl import --file FILE` with a \
-         snapshot of etcd, or with member/snap/db of its last leader; see docs/migration.md"
+         snapshot of etcd; see docs/migration.md"
     )]
     EtcdData(String),
     /// A part of the data directory has disappeared while the node was running.
@@ -169,6 +183,7 @@ impl NodeError {
                 | BootstrapError::RoleMismatch { .. },
             ) => USAGE,
             Self::InsecurePeerPort(_) | Self::Tls(_) | Self::Kubernetes(_) => USAGE,
+            Self::OtherRestore { .. } => USAGE,
             Self::Restore(error) => restore_exit(error),
             Self::Bootstrap(_) | Self::RemovedCorrupt(_) | Self::EtcdData(_) => WRONG_DIRECTORY,
             Self::DirectoryLost(_) => WRONG_DIRECTORY,

@@ -61,7 +61,7 @@ impl OpenedDir {
 /// whether the cluster has removed this member.
 ///
 /// Errors: `NoSpace` if the disk is too full for a new member; the directory is locked, or belongs
-/// to another node or cluster, or to etcd.
+/// to another node or cluster, or to etcd; `OtherRestore`.
 pub(super) async fn open_data_dir(
     config: &mut Config,
     parts: &NodeParts,
@@ -98,6 +98,7 @@ pub(super) async fn open_data_dir(
     if config.restore.restore_from.is_some() {
         data.discard_unfinished_restore().map_err(BootstrapError::from)?;
         if let Ok(Some(_)) = data.identity() {
+            check_restore_options(config, &data)?;
             tracing::warn!("ignoring --restore-from: the data directory is not empty");
         }
     }
@@ -132,6 +133,22 @@ pub(super) async fn open_data_dir(
         incarnation,
         identity,
         removed,
+    })
+}
+
+/// Checks that the member in `data` was created with the restore options of this start. Otherwise it would
+/// serve another state than the requested one.
+fn check_restore_options(config: &Config, data: &DataDir) -> Result<(), NodeError> {
+    let given = config.restore.command_line();
+    let recorded = match data.restore_options().map_err(BootstrapError::from)? {
+        Some(recorded) if recorded.is_empty() => "no restore options".to_owned(),
+        Some(recorded) if recorded != given => recorded,
+        Some(_) | None => return Ok(()),
+    };
+    Err(NodeError::OtherRestore {
+        dir: config.data_dir.display().to_string(),
+        recorded,
+        given,
     })
 }
 

@@ -140,7 +140,7 @@ pub async fn establish(
     if config.restore.restore_from.is_some() {
         tracing::warn!("ignoring --restore-from: the cluster is running");
     }
-    data.reset(&identity, configured_hash(config))?;
+    data.reset(&identity, configured_hash(config), &config.restore.command_line())?;
     tracing::info!(
         id = identity.node_id,
         read_replica = config.read_replica,

@@ -110,9 +110,10 @@ pub fn backup_to_restore<'c>(config: &'c Config, identity: &Identity) -> Option<
 
 fn create_identity(config: &Config, data: &DataDir, new: Established) -> Result<Established, BootstrapError> {
     let identity = &new.identity;
+    let restore_options = config.restore.command_line();
     match backup_to_restore(config, identity) {
-        Some(_) => data.begin_restore(identity)?,
-        None => data.create_identity(identity)?,
+        Some(_) => data.begin_restore(identity, &restore_options)?,
+        None => data.create_identity(identity, &restore_options)?,
     }
     tracing::info!(
         cluster = format!("{:016x}", identity.cluster_id),

@@ -75,6 +75,10 @@ pub(super) struct IdentityFile {
     /// Whether a restore has started and not finished. No other member knows the identity until then.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_restoring: bool,
+    /// The restore options of the member's first start; empty if it had none. `None` in files of 0.5.0 and
+    /// earlier, which ignore this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    restore_options: Option<String>,
 }
 
 /// Returns the cluster of a directory that another process may have locked; `None` if it is unknown.
@@ -115,9 +119,12 @@ impl DataDir {
         let old = self.read_identity()?;
         self.write_identity_file(&IdentityFile {
             identity: identity.clone(),
-            first_cluster_id: old.map_or(identity.cluster_id, |old| old.first_cluster_id),
+            first_cluster_id: old
+                .as_ref()
+                .map_or(identity.cluster_id, |old| old.first_cluster_id),
             is_recovering,
             is_restoring: false,
+            restore_options: old.and_then(|old| old.restore_options),
         })
     }
 
@@ -157,8 +164,13 @@ impl DataDir {
 
     /// Like [`DataDir::create_identity`], but the directory cannot be used until
     /// [`DataDir::finish_recovery`].
-    pub fn begin_restore(&self, identity: &Identity) -> Result<(), DataDirError> {
-        self.create(identity, true)
+    pub fn begin_restore(&self, identity: &Identity, restore_options: &str) -> Result<(), DataDirError> {
+        self.create(identity, restore_options, true)
+    }
+
+    /// Returns the restore options with which the identity was created; `None` if they are not recorded.
+    pub fn restore_options(&self) -> Result<Option<String>, DataDirError> {
+        Ok(self.read_identity()?.and_then(|file| file.restore_options))
     }
 
     /// Deletes the data and the identity of an unfinished restore, if there is one.
@@ -171,12 +183,17 @@ impl DataDir {
         Ok(())
     }
 
-    /// Writes the identity of a new directory; durable on return.
-    pub fn create_identity(&self, identity: &Identity) -> Result<(), DataDirError> {
-        self.create(identity, false)
+    /// Writes the identity of a new directory, with the restore options of this start; durable on return.
+    pub fn create_identity(&self, identity: &Identity, restore_options: &str) -> Result<(), DataDirError> {
+        self.create(identity, restore_options, false)
     }
 
-    fn create(&self, identity: &Identity, is_restoring: bool) -> Result<(), DataDirError> {
+    fn create(
+        &self,
+        identity: &Identity,
+        restore_options: &str,
+        is_restoring: bool,
+    ) -> Result<(), DataDirError> {
         identity.validate()?;
         if self.identity()?.is_some() {
             return Err(DataDirError::Exists {
@@ -188,6 +205,7 @@ impl DataDir {
             first_cluster_id: identity.cluster_id,
             is_recovering: false,
             is_restoring,
+            restore_options: Some(restore_options.to_owned()),
         })?;
         self.sync_parent()
     }
@@ -197,7 +215,12 @@ impl DataDir {
     ///
     /// After a crash, the directory may still have the old identity with a part of its data. The cluster has
     /// removed that identity, so the node repeats this call when another member responds at its start.
-    pub fn reset(&self, identity: &Identity, config_hash: Option<u32>) -> Result<(), DataDirError> {
+    pub fn reset(
+        &self,
+        identity: &Identity,
+        config_hash: Option<u32>,
+        restore_options: &str,
+    ) -> Result<(), DataDirError> {
         identity.validate()?;
         self.remove_data()?;
         self.write_identity_file(&IdentityFile {
@@ -205,6 +228,7 @@ impl DataDir {
             first_cluster_id: config_hash.map_or(identity.cluster_id, |hash| u64::from(hash) << 32),
             is_recovering: false,
             is_restoring: false,
+            restore_options: Some(restore_options.to_owned()),
         })?;
         self.sync_parent()
     }

@@ -1,7 +1,7 @@
 //! A node's data directory: who it belongs to, which process holds it, and where its files are.
 //!
 //! ```text
-//! data-dir/  IDENTITY   cluster id, node id, incarnation, name; written once
+//! data-dir/  IDENTITY   cluster id, node id, incarnation, name, restore options; written once
 //!            LOCK       held (flock) by the running process
 //!            PEERS      incarnations and starts of the other members (see peers)
 //!            CURRENT    names the live store (see stores)

@@ -23,10 +23,10 @@ fn an_identity_is_created_once_and_read_back() {
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::open(dir.path()).unwrap();
     assert_eq!(data.identity().unwrap(), None);
-    data.create_identity(&identity()).unwrap();
+    data.create_identity(&identity(), "").unwrap();
     assert_eq!(data.identity().unwrap(), Some(identity()));
     assert!(matches!(
-        data.create_identity(&identity()),
+        data.create_identity(&identity(), ""),
         Err(DataDirError::Exists { .. })
     ));
     drop(data);
@@ -50,7 +50,7 @@ fn an_inherited_file_descriptor_does_not_keep_the_lock() {
 fn a_reset_deletes_only_the_data_of_the_member() {
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::open(dir.path()).unwrap();
-    data.create_identity(&identity()).unwrap();
+    data.create_identity(&identity(), "").unwrap();
     data.create_store_dir(1).unwrap();
     data.write_current(1).unwrap();
     data.peers().unwrap().record_start(1, 7, 0, 1, "h:1").unwrap();
@@ -58,7 +58,7 @@ fn a_reset_deletes_only_the_data_of_the_member() {
         fs::create_dir(dir.path().join(name)).unwrap();
     }
     let new = Identity::fresh(0xc2, 9, "n2");
-    data.reset(&new, Some(0xc1)).unwrap();
+    data.reset(&new, Some(0xc1), "").unwrap();
     let mut names = data.fs().list(dir.path()).unwrap();
     names.sort();
     assert_eq!(
@@ -105,7 +105,10 @@ fn names_that_would_break_the_file_are_rejected() {
             ..identity()
         };
         assert!(
-            matches!(data.create_identity(&identity), Err(DataDirError::BadName { .. })),
+            matches!(
+                data.create_identity(&identity, ""),
+                Err(DataDirError::BadName { .. })
+            ),
             "{name:?}"
         );
     }
@@ -164,7 +167,7 @@ fn the_directory_of_another_node_or_cluster_is_rejected() {
 fn a_flipped_bit_in_identity_or_peers_is_rejected_by_file() {
     let dir = tempfile::tempdir().unwrap();
     let data = DataDir::open(dir.path()).unwrap();
-    data.create_identity(&identity()).unwrap();
+    data.create_identity(&identity(), "").unwrap();
     data.peers().unwrap().record_start(3, 5, 0, 1, "h:1").unwrap();
     for name in ["IDENTITY", "PEERS"] {
         let path = dir.path().join(name);

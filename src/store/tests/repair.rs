@@ -215,7 +215,7 @@ fn a_bad_sector_of_the_index_is_marked() {
 fn deleted_small_files_are_written_again_unless_the_directory_is_wiped() {
     let fs = CrashFs::new();
     let data = Arc::new(data_dir::DataDir::unlocked(Arc::new(fs.clone()), "/data".as_ref()).unwrap());
-    data.create_identity(&data_dir::Identity::fresh(1, 1, "n1"))
+    data.create_identity(&data_dir::Identity::fresh(1, 1, "n1"), "")
         .unwrap();
     let (store, ..) = Store::open(
         data.clone(),

@@ -129,22 +129,42 @@ fn a_second_restore_and_a_recovery_cancel_old_watches() {
 }
 
 #[test]
-fn a_restore_never_overwrites_data() {
-    let cluster = Cluster::serving(1);
-    let target = copy_golden(&cluster);
+fn a_member_with_data_keeps_it_and_refuses_other_restore_options() {
+    let mut unrestored = Cluster::serving(1);
+    let target = copy_golden(&unrestored);
+    let from = target.restore_option();
+    let assert_refuses = |node: &mut Node, options: &[&str], recorded: &str| {
+        let before = node.extra.clone();
+        node.extra.extend(options.iter().map(ToString::to_string));
+        node.start();
+        let (code, log) = node.ends();
+        let text = format!("created with {recorded};");
+        assert!(code == USAGE && log.contains(&text), "{code}: {log}");
+        node.extra = before;
+    };
     block_on(async {
-        for mut cluster in [
-            target.restore(1, &[]).await,
-            cluster.with_options(&[&target.restore_option()]),
-        ] {
-            let revision = put(&cluster.nodes[0], "counter").await;
-            let rows = assert_same_on_every_node(&cluster).await;
-            cluster.kill_all();
-            serve(&mut cluster).await;
-            wait_logged(&cluster.nodes[0], "ignoring --restore-from").await;
-            assert_eq!(assert_same_on_every_node(&cluster).await, rows);
-            assert_eq!(put(&cluster.nodes[0], "next").await, revision + 1);
+        unrestored.kill_all();
+        assert_refuses(&mut unrestored.nodes[0], &[&from], "no restore options");
+
+        let mut cluster = target.restore(2, &[]).await;
+        let revision = put(&cluster.nodes[0], "counter").await;
+        let rows = assert_same_on_every_node(&cluster).await;
+        cluster.kill_all();
+        for node in &mut cluster.nodes {
+            for option in [
+                "--restore-revision=5",
+                "--restore-at=2026-12-24T18:30:00Z",
+                "--restore-keep-revision",
+                "--restore-from=other",
+            ] {
+                assert_refuses(node, &[option], &from);
+            }
         }
+        cluster.nodes[1].extra.retain(|option| *option != from);
+        serve(&mut cluster).await;
+        wait_logged(&cluster.nodes[0], "ignoring --restore-from").await;
+        assert_eq!(assert_same_on_every_node(&cluster).await, rows);
+        assert_eq!(put(&cluster.nodes[0], "next").await, revision + 1);
     });
 }
 

@@ -67,12 +67,15 @@ impl Fixture {
     fn new() -> Fixture {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::open(dir.path()).unwrap();
-        data.create_identity(&Identity {
-            cluster_id: 0xc,
-            node_id: 2,
-            incarnation: 5,
-            name: "n2".to_owned(),
-        })
+        data.create_identity(
+            &Identity {
+                cluster_id: 0xc,
+                node_id: 2,
+                incarnation: 5,
+                name: "n2".to_owned(),
+            },
+            "",
+        )
         .unwrap();
         let engine = Arc::new(RocksEngine::new(&RocksOptions::default()));
         let (store, mut writer, _) = Store::open(Arc::new(data), engine, options()).unwrap();
