@@ -11,6 +11,9 @@ pub enum BackupError {
         /// The problem and the next step.
         reason: String,
     },
+    /// The name of a new backup is taken. Has the path or URL of the file, which is unchanged.
+    #[error("{0}: the file exists. Next: choose another name, or a folder")]
+    Exists(String),
     /// A file is truncated, changed, foreign, or has an unknown version.
     #[error("corrupt backup file {file} at offset {offset}: {reason}")]
     Corruption {

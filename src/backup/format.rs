@@ -19,14 +19,13 @@ use crc32fast::Hasher;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use nezha_api::MESSAGE_BYTES_MAX;
-use object_store::buffered::BufWriter;
 use prost::Message;
-use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 
 use crate::error::BackupError;
 use crate::file::{BackupFile, Header};
 use crate::target::Target;
+use crate::upload::{IfExists, Upload};
 
 const MAGIC: &[u8; 8] = b"NZHABAK\0";
 /// The bytes at offset 16 of a bbolt database, used to recognize etcd snapshots.
@@ -51,8 +50,7 @@ fn add_to_checksum(checksum: &mut Hasher, bytes: &[u8]) -> u32 {
 
 /// Writes one file, which appears in the target only after [`FileWriter::finish`].
 pub struct FileWriter {
-    /// `None` once the file is finished.
-    upload: Option<BufWriter>,
+    upload: Upload,
     checksum: Hasher,
     bytes: u64,
 }
@@ -60,8 +58,7 @@ pub struct FileWriter {
 impl FileWriter {
     async fn put(&mut self, bytes: Vec<u8>) -> Result<(), BackupError> {
         self.bytes = self.bytes.saturating_add(bytes.len() as u64);
-        let upload = self.upload.as_mut().expect("only `finish` takes it");
-        Ok(upload.put(bytes.into()).await?)
+        self.upload.put(bytes.into()).await
     }
 
     async fn write_frame(&mut self, kind: u8, content: Bytes) -> Result<(), BackupError> {
@@ -85,19 +82,8 @@ impl FileWriter {
     /// Completes the file, and returns its length when it is durable.
     pub async fn finish(mut self, state_hash: Bytes) -> Result<u64, BackupError> {
         self.write_frame(END, state_hash).await?;
-        if let Some(mut upload) = self.upload.take() {
-            upload.shutdown().await?;
-        }
+        self.upload.finish().await?;
         Ok(self.bytes)
-    }
-}
-
-impl Drop for FileWriter {
-    /// S3 keeps the parts of an upload until it is aborted.
-    fn drop(&mut self) {
-        if let Some(mut upload) = self.upload.take() {
-            tokio::spawn(async move { upload.abort().await });
-        }
     }
 }
 
@@ -230,10 +216,11 @@ impl Target {
         path: &str,
         header: &Header,
         estimated_bytes: u64,
+        if_exists: IfExists,
     ) -> Result<FileWriter, BackupError> {
         self.check_not_linked(&header.chain)?;
         let mut writer = FileWriter {
-            upload: Some(self.upload(path, estimated_bytes)),
+            upload: self.upload(path, estimated_bytes, if_exists).await?,
             checksum: Hasher::new(),
             bytes: 0,
         };

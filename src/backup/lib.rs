@@ -10,6 +10,7 @@
 #[macro_use(planted)]
 extern crate nezha_vlog;
 
+mod bucket;
 mod catalog;
 mod error;
 mod file;
@@ -19,6 +20,7 @@ mod owner;
 mod retention;
 mod span;
 mod target;
+mod upload;
 
 pub use catalog::{Catalog, RestorePoint};
 pub use error::BackupError;
@@ -27,3 +29,4 @@ pub use format::{FileWriter, Item};
 pub use lock::TargetLock;
 pub use span::{JUMP_MS, Span};
 pub use target::Target;
+pub use upload::IfExists;

@@ -9,28 +9,17 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::buffered::BufWriter;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{
-    BackoffConfig, ClientConfigKey, Error, ObjectMeta, ObjectStore, ObjectStoreExt, RetryConfig,
-};
+use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt};
 
+use crate::bucket::{Bucket, RETRY_PAUSE_MAX};
 use crate::error::BackupError;
 use crate::file::BackupFile;
+use crate::upload::{IfExists, REQUESTS_MAX, Upload};
 
-/// Minimum length of a part of an upload.
-const PART_BYTES_MIN: u64 = 8 << 20;
-/// Target number of parts per upload. S3 allows 10,000; the margin covers an underestimated length.
-const PARTS_MAX: u64 = 4000;
 /// Length of each request of a download, in bytes.
 const PIECE_BYTES: u64 = 4 << 20;
-/// Number of concurrent requests for one file.
-const REQUESTS_MAX: usize = 2;
-/// How long each S3 request is retried, and the longest pause between attempts.
-const RETRY_TIME: Duration = Duration::from_secs(20);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// How long an S3 read is retried. This is generous because a failed restore has to start over.
 const READ_RETRY_TIME: Duration = Duration::from_mins(10);
 
@@ -41,6 +30,8 @@ pub struct Target {
     pub(crate) root: Path,
     /// `None` on S3.
     pub(crate) local_path: Option<PathBuf>,
+    /// `None` for a local path.
+    bucket: Option<Bucket>,
     text: String,
 }
 
@@ -71,46 +62,30 @@ impl Target {
     }
 
     fn parse(text: &str) -> Result<Target, Box<dyn std::error::Error>> {
-        let (store, root, local_path): (Arc<dyn ObjectStore>, _, _) = match text.split_once("://") {
+        match text.split_once("://") {
             None => {
-                let store = LocalFileSystem::new().with_fsync(true);
                 let path = resolve(text.as_ref())?;
-                (Arc::new(store), Path::from_absolute_path(&path)?, Some(path))
+                Ok(Target {
+                    store: Arc::new(LocalFileSystem::new().with_fsync(true)),
+                    root: Path::from_absolute_path(&path)?,
+                    local_path: Some(path),
+                    bucket: None,
+                    text: text.to_owned(),
+                })
             }
             Some(("s3", rest)) => {
-                let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
-                let retry = RetryConfig {
-                    backoff: BackoffConfig {
-                        max_backoff: RETRY_PAUSE_MAX,
-                        ..BackoffConfig::default()
-                    },
-                    max_retries: 100,
-                    retry_timeout: RETRY_TIME,
-                };
-                let builder = AmazonS3Builder::from_env().with_bucket_name(bucket);
-                let setting = |key| builder.get_config_value(&key).unwrap_or_default();
-                if setting(AmazonS3ConfigKey::Endpoint).starts_with("http://")
-                    && ["", "false"]
-                        .contains(&&*setting(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp)))
-                {
-                    return Err(
-                        "AWS_ENDPOINT has no TLS. Next: use https://, or set AWS_ALLOW_HTTP=true".into(),
-                    );
-                }
-                (
-                    Arc::new(builder.with_retry(retry).build()?),
-                    Path::parse(path)?,
-                    None,
-                )
+                let (name, path) = rest.split_once('/').unwrap_or((rest, ""));
+                let bucket = Bucket::new(name)?;
+                Ok(Target {
+                    store: bucket.store.clone(),
+                    root: Path::parse(path)?,
+                    local_path: None,
+                    bucket: Some(bucket),
+                    text: text.to_owned(),
+                })
             }
-            Some(_) => return Err("expected a file, a folder, or s3://BUCKET/PATH".into()),
-        };
-        Ok(Target {
-            store,
-            root,
-            local_path,
-            text: text.to_owned(),
-        })
+            Some(_) => Err("expected a file, a folder, or s3://BUCKET/PATH".into()),
+        }
     }
 
     /// Returns the error `Invalid` for this target.
@@ -163,21 +138,31 @@ impl Target {
         if self.is_named_as_folder() {
             return Ok(None);
         }
-        match self.store.head(&self.root).await {
-            // Some S3 servers return a folder as an empty object.
-            Ok(meta) => Ok(Some(meta).filter(|meta| meta.size > 0 || self.local_path.is_some())),
-            // A policy that allows only PATH/* denies this request.
+        // Some S3 servers return a folder as an empty object.
+        let found = self.find(&self.root).await?;
+        Ok(found.filter(|meta| meta.size > 0 || self.local_path.is_some()))
+    }
+
+    /// Returns the file at `location`; `None` if there is none, or if the credentials may not know.
+    async fn find(&self, location: &Path) -> Result<Option<ObjectMeta>, BackupError> {
+        let found = match (self.store.head(location).await, &self.bucket) {
+            // S3 denies this request for an object that the credentials may not read.
+            (Err(Error::PermissionDenied { .. }), Some(bucket)) => bucket.find_listed(location).await,
+            (found, _) => found.map(Some),
+        };
+        match found {
+            // A policy that allows only PATH/*, or only uploads, denies both requests.
             Err(Error::NotFound { .. } | Error::PermissionDenied { .. }) => Ok(None),
-            Err(error) => Err(error.into()),
+            found => Ok(found?),
         }
     }
 
     /// Returns whether a new backup is a file in the target, and not the target itself.
     ///
-    /// Errors: `Invalid` if the target is an existing file.
+    /// Errors: `Exists` if the target is an existing file.
     pub async fn is_folder(&self) -> Result<bool, BackupError> {
         if self.as_file().await?.is_some() {
-            return Err(self.invalid("the file exists. Next: choose another name, or a folder"));
+            return Err(BackupError::Exists(self.text.clone()));
         }
         Ok(match &self.local_path {
             _ if self.is_named_as_folder() => true,
@@ -202,10 +187,33 @@ impl Target {
         Ok(())
     }
 
-    pub(crate) fn upload(&self, path: &str, estimated_bytes: u64) -> BufWriter {
-        let part_bytes = PART_BYTES_MIN.max(estimated_bytes / PARTS_MAX) as usize;
-        let upload = BufWriter::with_capacity(self.store.clone(), self.join(path), part_bytes);
-        upload.with_max_concurrency(REQUESTS_MAX)
+    /// Starts the file at `path` in this target; an empty path is the target itself.
+    pub(crate) async fn upload(
+        &self,
+        path: &str,
+        estimated_bytes: u64,
+        if_exists: IfExists,
+    ) -> Result<Upload, BackupError> {
+        let name = self.name_at(path);
+        let location = self.join(path);
+        if if_exists == IfExists::Replace {
+            return Ok(Upload::new(self.store.clone(), location, name, estimated_bytes));
+        }
+        if self.find(&location).await?.is_some() {
+            return Err(BackupError::Exists(name));
+        }
+        if let Some(root) = &self.local_path {
+            // Collecting drops the final slash that an empty path adds.
+            let file = PathBuf::from_iter(&root.join(path));
+            return Upload::to_new_file(self.store.clone(), file, name, estimated_bytes);
+        }
+        let bucket = self.bucket.as_ref().expect("a target is local or in a bucket");
+        Ok(Upload::new(
+            bucket.create_only.clone(),
+            location,
+            name,
+            estimated_bytes,
+        ))
     }
 
     pub(crate) fn download(&self, file: &BackupFile) -> BoxStream<'static, Result<Bytes, BackupError>> {

@@ -234,7 +234,12 @@ async fn no_link_in_a_target_is_followed() {
     std::fs::remove_file(folder.join("LOCK")).unwrap();
     std::fs::hard_link(&unfinished, folder.join("LOCK")).unwrap();
     TargetLock::new(target.clone()).acquire(|| ()).await.unwrap();
-    assert!(target.create(&header.path_in_chain(), &header, 0).await.is_err());
+    assert!(
+        target
+            .create(&header.path_in_chain(), &header, 0, crate::IfExists::Replace)
+            .await
+            .is_err()
+    );
     assert!(Catalog::of_chains(&target).await.is_err());
     assert_eq!(std::fs::read(&unfinished).unwrap(), b"important");
 }
@@ -252,7 +257,10 @@ async fn a_bad_single_backup_blocks_only_a_restore_that_may_need_it() {
         end: at(5000),
         ..Header::default()
     };
-    let file = target.create("good.nzb", &header, 0).await.unwrap();
+    let file = target
+        .create("good.nzb", &header, 0, crate::IfExists::Replace)
+        .await
+        .unwrap();
     file.finish("hash".into()).await.unwrap();
     for (name, modified_s, may_be_newer) in [
         (chain_name(&at(1000)), 9, false),

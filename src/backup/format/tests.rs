@@ -1,9 +1,12 @@
 use bytes::Bytes;
 
-use crate::{BackupError, Catalog, Header, Item, Target};
+use crate::{BackupError, Catalog, Header, IfExists, Item, Target};
 
 async fn write(target: &Target, frames: &[Bytes]) {
-    let mut writer = target.create("", &Header::default(), 0).await.unwrap();
+    let mut writer = target
+        .create("", &Header::default(), 0, IfExists::Fail)
+        .await
+        .unwrap();
     for frame in frames {
         writer.write(frame.clone()).await.unwrap();
     }

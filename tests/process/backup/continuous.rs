@@ -141,7 +141,15 @@ fn the_deep_check_compares_a_state_hash_after_the_last_snapshot() {
         let last = catalog.spans().last().unwrap().last().clone();
         let mut header = catalog.last_log_header().unwrap().clone();
         header.last_hash.as_mut().unwrap().hash = vec![0; 32].into();
-        let mut file = folder.create(&header.path_in_chain(), &header, 0).await.unwrap();
+        let mut file = folder
+            .create(
+                &header.path_in_chain(),
+                &header,
+                0,
+                nezha_backup::IfExists::Replace,
+            )
+            .await
+            .unwrap();
         let mut items = folder.read(vec![last]);
         while let Item::Data { data, .. } = items.recv().await.unwrap().unwrap() {
             file.write(data).await.unwrap();

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use clap::Args;
 use nezha_api::v1::{LogPosition, ReadLogRequest, RecordBackupRequest};
-use nezha_backup::{BackupError, Catalog, Header, IndexHash, Target, TargetLock, chain_name};
+use nezha_backup::{BackupError, Catalog, Header, IfExists, IndexHash, Target, TargetLock, chain_name};
 use nezha_support::signals::listen;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::Mutex;
@@ -342,7 +342,7 @@ impl Chain<'_> {
         let mut file = self
             .args
             .target
-            .create(&header.path_in_chain(), &header, bytes)
+            .create(&header.path_in_chain(), &header, bytes, IfExists::Replace)
             .await?;
         let read = async |first_index| {
             let last_index = header.end.index;
@@ -453,7 +453,13 @@ impl Chain<'_> {
             ..transfer.header(self.name.clone())
         };
         let bytes = transfer
-            .copy(self.context, target, &header.path_in_chain(), &header)
+            .copy(
+                self.context,
+                target,
+                &header.path_in_chain(),
+                &header,
+                IfExists::Replace,
+            )
             .await?;
         self.log_bytes.update(|all| all - covered_bytes);
         print_event(format!(

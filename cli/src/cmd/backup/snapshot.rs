@@ -1,7 +1,7 @@
 //! Copies a snapshot from a member to a backup target, and implements `kvctl backup save`.
 
 use nezha_api::v1::{LogPosition, ReadSnapshotRequest, ReadSnapshotResponse, RecordBackupRequest};
-use nezha_backup::{EXTENSION, Header, Target, chain_name};
+use nezha_backup::{BackupError, EXTENSION, Header, IfExists, Target, chain_name};
 use nezha_client::{ClientError, FailureKind};
 use nezha_support::time::format_time;
 use tokio::time::Instant;
@@ -68,8 +68,11 @@ impl Download {
         target: &Target,
         path: &str,
         header: &Header,
+        if_exists: IfExists,
     ) -> Result<u64, CliError> {
-        let mut file = target.create(path, header, self.estimated_bytes).await?;
+        let mut file = target
+            .create(path, header, self.estimated_bytes, if_exists)
+            .await?;
         let mut progress = ByteProgress::new(context, "saving a snapshot", self.estimated_bytes);
         let mut response = self.read(0).await?;
         let mut offset = 0;
@@ -84,7 +87,7 @@ impl Download {
     }
 }
 
-/// Writes one backup.
+/// Writes one backup, and never replaces a file.
 pub async fn save(context: &Context, target: &Target) -> Result<(), CliError> {
     let is_folder = target.is_folder().await?;
     let mut source = BackupSource::new(context)?;
@@ -111,7 +114,12 @@ pub async fn save(context: &Context, target: &Target) -> Result<(), CliError> {
         } else {
             String::new()
         };
-        match transfer.copy(context, target, &path, &header).await {
+        match transfer
+            .copy(context, target, &path, &header, IfExists::Fail)
+            .await
+        {
+            // In a folder, the next attempt has another name.
+            Err(error @ CliError::Backup(BackupError::Exists(_))) if !is_folder => return Err(error),
             Err(error) if error.exit() != Exit::Denied && retries.next().is_some() => {
                 print_event(format!(
                     "snapshot failed, starting again  error={}",
