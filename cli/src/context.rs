@@ -20,33 +20,46 @@ pub const TIMEOUT: Duration = Duration::from_secs(10);
 /// Requests time out up to this much earlier than the command, to leave time to print their errors.
 const PRINT_TIME_MAX: Duration = Duration::from_millis(100);
 
+/// How long a timeout or an interrupt waits for the guard of [`Progress::delay_exit`].
+const EXIT_DELAY_MAX: Duration = Duration::from_secs(5);
+
 /// Ping interval while a command waits for events. A hung member is noticed 3 s after a ping.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Describes a command's progress, to complete the message "timed out after 3s: ..." if --timeout expires.
 #[derive(Clone, Default)]
-pub struct Progress(Arc<Mutex<Option<String>>>);
+pub struct Progress {
+    text: Arc<Mutex<Option<String>>>,
+    in_flight: Arc<tokio::sync::Mutex<()>>,
+}
 
 impl Progress {
     /// Sets the text that a timeout prints from now on.
     pub fn set(&self, text: impl Into<String>) {
-        *self.0.lock() = Some(text.into());
+        *self.text.lock() = Some(text.into());
     }
 
     /// Removes the text, so that a timeout prints the default text.
     pub fn clear(&self) {
-        *self.0.lock() = None;
+        *self.text.lock() = None;
     }
 
     /// Returns the text; `None` for the default text.
     pub fn text(&self) -> Option<String> {
-        self.0.lock().clone()
+        self.text.lock().clone()
+    }
+
+    /// Returns a guard for which a timeout or an interrupt waits briefly, so that a write in flight can add
+    /// its result to the text.
+    pub async fn delay_exit(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.in_flight.lock().await
     }
 
     /// Returns the text for an exit. Blocks all further calls, so that the command cannot start writes that
     /// the text omits.
-    pub fn freeze(&self) -> Option<String> {
-        MutexGuard::leak(self.0.lock()).take()
+    pub async fn freeze(&self) -> Option<String> {
+        let _settled = tokio::time::timeout(EXIT_DELAY_MAX, self.delay_exit()).await;
+        MutexGuard::leak(self.text.lock()).take()
     }
 }
 

@@ -40,7 +40,7 @@ pub enum Exit {
     LockLost = 11,
     /// The source was changed during an import.
     SourceChanged = 12,
-    /// The target does not have exactly the imported keys, or a revert has a conflict.
+    /// The target does not have exactly the imported keys, or a revert or an undelete has left keys alone.
     TargetChanged = 13,
     /// Login failed, user required, or permission denied.
     Denied = 14,
@@ -106,6 +106,17 @@ impl CliError {
                 None => Exit::Refused,
             },
         }
+    }
+
+    /// Adds how far a command of many requests got. Omits the hint "nothing was changed", which refers only
+    /// to the last request.
+    pub fn with_progress(self, progress: &str) -> CliError {
+        let exit = self.exit();
+        let text = match self {
+            CliError::Client(error) if exit != Exit::Denied => format!("{error}\n{progress}"),
+            error => format!("{error}\n{progress}"),
+        };
+        CliError::Member { exit, text }
     }
 
     /// Returns the error on one line and without a hint, for the log of a command that retries.

@@ -76,6 +76,7 @@ async fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
         | Command::Import(_)
         | Command::Load(_)
         | Command::Revert(_)
+        | Command::Undelete(_)
         | Command::Del(_)
         | Command::Txn(_)
         | Command::Lock(_)
@@ -106,16 +107,28 @@ async fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
         | Command::Bench(_) => false,
     };
     let progress = Progress::default();
+    let reports_progress = matches!(
+        cli.command,
+        Command::Revert(_)
+            | Command::Undelete(_)
+            | Command::Load(_)
+            | Command::Import(_)
+            | Command::Del(_)
+            | Command::Txn(_)
+    );
     // Without this handler, the exit code would be that of the signal. `lock` has its own handler.
     if !matches!(cli.command, Command::Lock(_))
         && let Ok(interrupt) = signals::listen(SignalKind::interrupt())
     {
-        let progress = matches!(
-            cli.command,
-            Command::Revert(_) | Command::Load(_) | Command::Import(_) | Command::Del(_) | Command::Txn(_)
-        )
-        .then(|| progress.clone());
-        tokio::spawn(exit_when_interrupted(interrupt, progress, writes));
+        let progress = reports_progress.then(|| progress.clone());
+        let code = Exit::Interrupted as i32;
+        tokio::spawn(exit_when_interrupted(interrupt, code, progress, writes));
+    }
+    if reports_progress && let Ok(terminate) = signals::listen(SignalKind::terminate()) {
+        // The code that a shell reports for this signal.
+        let code = 128 + SignalKind::terminate().as_raw_value();
+        let progress = Some(progress.clone());
+        tokio::spawn(exit_when_interrupted(terminate, code, progress, writes));
     }
     // The timeout limits only the start of these commands.
     if !matches!(cli.command, Command::Lock(_) | Command::Watch(_))
@@ -157,6 +170,7 @@ async fn run_command(
         Command::History(args) => data::history::run(context, args).await,
         Command::Diff(args) => data::undo::diff::run(context, args).await,
         Command::Revert(args) => data::undo::revert::run(context, args).await,
+        Command::Undelete(args) => data::undo::undelete::run(context, args).await,
         Command::Compact(args) => data::compact::run(context, args).await,
         Command::Backup(command) => cmd::backup::run(context, command).await,
         Command::Import(args) => data::import::run(context, args).await,
@@ -188,7 +202,7 @@ async fn exit_after(timeout: Duration, progress: Progress, writes: bool) {
     } else {
         "the output is incomplete"
     };
-    let text = progress.freeze();
+    let text = progress.freeze().await;
     nezha_support::errln!("{}", timed_out(timeout, text.as_deref().unwrap_or(usual)));
     std::process::exit(Exit::Timeout as i32);
 }
@@ -200,15 +214,19 @@ fn timed_out(timeout: Duration, progress: &str) -> String {
     )
 }
 
-/// Exits on Ctrl-C, even if the command is blocked on a full pipe.
-async fn exit_when_interrupted(mut interrupt: Signal, progress: Option<Progress>, writes: bool) {
+/// Exits with `code` on a signal, even if the command is blocked on a full pipe.
+async fn exit_when_interrupted(mut interrupt: Signal, code: i32, progress: Option<Progress>, writes: bool) {
     if interrupt.recv().await.is_some() {
-        let note = match progress.and_then(|progress| progress.freeze()) {
+        let text = match progress {
+            Some(progress) => progress.freeze().await,
+            None => None,
+        };
+        let note = match text {
             Some(text) => format!("; {text}"),
             None if writes => "; the request may still take effect".to_owned(),
             None => String::new(),
         };
         nezha_support::errln!("\ninterrupted{note}");
-        std::process::exit(Exit::Interrupted as i32);
+        std::process::exit(code);
     }
 }

@@ -26,7 +26,7 @@ Exit codes:
   10   not all replicas could be compared
   11   the lock was lost
   12   the source changed during an import
-  13   the target changed during an import or a revert
+  13   the target changed during an import, or a revert or an undelete left keys alone
   14   login failed, user required, or permission denied
   130  interrupted
 `lock` and `watch --exec` also pass on the exit code of their command.
@@ -88,6 +88,8 @@ pub enum Command {
     Diff(data::undo::diff::DiffArgs),
     /// Roll the keys under a prefix back to a past time or revision
     Revert(data::undo::revert::RevertArgs),
+    /// Restore the keys of one delete
+    Undelete(data::undo::undelete::UndeleteArgs),
     /// Drop the history before a revision
     Compact(data::compact::CompactArgs),
     /// Take, list and verify backups

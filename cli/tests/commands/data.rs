@@ -3,6 +3,7 @@
 
 use crate::load::{load, row};
 use crate::support::{Kvd, Server, command};
+use crate::undo::undo_commands;
 
 #[test]
 fn put_get_del() {
@@ -12,7 +13,7 @@ fn put_get_del() {
     server
         .run(&["get", "greeting", "--with-key"])
         .is(0, "greeting\nhello");
-    server.run(&["del", "greeting"]).is(0, "1\n");
+    server.run(&["del", "greeting"]).prints("1\n");
     server.run(&["del", "greeting"]).is(0, "0\n");
     let missing = server.run(&["get", "greeting"]);
     missing.is(1, "");
@@ -282,5 +283,8 @@ fn del_splits_a_range_above_the_limit() {
         "{}",
         output.stderr
     );
+    let revision = server.run(&["del", "absent", "-w", "json"]).json()["revision"].take();
+    let revisions = format!("--revisions {},{revision} ", revision.as_u64().unwrap() - 1);
+    assert!(undo_commands(&output)[0].contains(&revisions), "{output:?}");
     server.run(&["del", "--all", "--timeout", "120s"]).prints("1\n");
 }

@@ -122,6 +122,6 @@ fn ttl_of_a_key() {
     );
     let json = server.run(&["ttl", "k", "-w", "json"]).json();
     assert!((1..=3600).contains(&json["ttl"].as_i64().unwrap()), "{json}");
-    server.run(&["delete", "k"]).is(0, "1\n");
+    server.run(&["delete", "k"]).prints("1\n");
     server.run(&["ttl", "k"]).is(1, "");
 }

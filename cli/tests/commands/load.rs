@@ -92,6 +92,8 @@ fn an_invalid_line_ends_the_load() {
     for (line, cause) in [
         (r#"{"key":"k","#, "EOF while parsing a value at column 11"),
         (r#"{"key":"k","version":1}"#, "the row has no value"),
+        (r#"{"key":"k","value_bytes":1}"#, "the row has no value"),
+        (r#"{"key":"k","value":"","ttl":60}"#, "unknown field `ttl`"),
         (r#"{"key":"","value":""}"#, "the key is empty"),
         (
             r#"{"key":"k","value":"z","value_encoding":"hex"}"#,
@@ -113,6 +115,8 @@ fn an_invalid_line_ends_the_load() {
     let input = format!("ignored\n{}\ninvalid", row("a", ""));
     let continued = server.run_with_input(&["load", "-", "--from-line", "2"], input.as_bytes());
     reports(&continued.is(2, "").stderr, "line 3: ", 1, 0, 3);
+    let too_short = server.run_with_input(&["load", "-", "--from-line", "5"], input.as_bytes());
+    assert!(too_short.is(2, "").stderr.contains("ends before --from-line 5"));
 }
 
 #[test]
@@ -149,7 +153,8 @@ fn rows_keep_their_leases_or_are_skipped() {
     server.run(&["del", "--all"]).prints("1\n");
     let output = load(&server, [dump.text().to_owned()]);
     assert_eq!(output.json(), json!({ "written": 1, "bytes": 5, "skipped": 1 }));
-    assert!(output.stderr.starts_with("warning: skipped 1 "), "{output:?}");
+    assert!(output.stderr.starts_with("skipped 1 "), "{output:?}");
+    assert_eq!(output.code, Some(4));
     assert_eq!(server.run(&["scan", "-w", "jsonl"]).json()["lease"], kept);
 }
 
@@ -200,6 +205,11 @@ fn an_unknown_outcome_is_reported_and_not_repeated() {
 
 #[test]
 fn an_interrupt_reports_the_rows_in_flight() {
+    interrupt_a_load(Signal::INT, 130);
+    interrupt_a_load(Signal::TERM, 143);
+}
+
+fn interrupt_a_load(signal: Signal, code: i32) {
     let server = Kvd::start();
     let mut child = command(&["--endpoints", &server.endpoint, "load", "-"], &[])
         .spawn()
@@ -209,9 +219,9 @@ fn an_interrupt_reports_the_rows_in_flight() {
         writeln!(stdin, "{}", row(&keys.to_string(), "")).unwrap();
         wait_until(|| count_keys(&server) == keys);
     }
-    kill_process(Pid::from_child(&child), Signal::INT).unwrap();
+    kill_process(Pid::from_child(&child), signal).unwrap();
     let output = child.wait_with_output().unwrap();
-    assert_eq!(output.status.code(), Some(130));
+    assert_eq!(output.status.code(), Some(code));
     // The response to the last row may not have arrived.
     let stderr = String::from_utf8(output.stderr).unwrap();
     let counts = [

@@ -6,6 +6,7 @@ use std::io::{Read, Write};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{Kvd, Server, command};
+use crate::undo::{paste, undo_commands};
 
 const RENAME: &str = "\
 mod(\"user/1\") = \"2\"
@@ -38,15 +39,12 @@ fn a_transaction_prints_the_undo_of_each_deleted_prefix() {
     let server = Kvd::start();
     server.insert(&[("a/1", "1"), ("b/1", "2"), ("c", "3"), ("d", "4")]);
     let input = "version('c') = 0\n\n\ndel --prefix a/\ndel --prefix absent/\ndel c\ndel --prefix b/";
-    for (input, prefixes) in [(input, &["a/", "b/"][..]), ("\ndel --all", &[""])] {
-        let stderr = server.run_with_input(&["txn"], input.as_bytes()).stderr;
-        let commands = stderr.lines().filter_map(|line| line.split_once("kvctl revert "));
-        let commands = Vec::from_iter(commands.map(|(_, args)| Vec::from_iter(args.split(' '))));
-        assert_eq!(commands.len(), prefixes.len(), "{stderr}");
-        for (args, prefix) in commands.iter().zip(prefixes) {
-            assert_eq!(args[0], format!("'{prefix}'"));
-            let reverted = server.run(&["revert", prefix, args[1], args[2], "--yes", "--all"]);
-            assert_eq!(reverted.code, Some(0), "{reverted:?}");
+    for (input, ranges) in [(input, 2), ("\ndel --all", 1)] {
+        let output = server.run_with_input(&["txn"], input.as_bytes());
+        assert_eq!(undo_commands(&output).len(), ranges, "{output:?}");
+        for line in undo_commands(&output) {
+            let restored = paste(line);
+            assert_eq!(restored.code, Some(0), "{restored:?}");
         }
         server.run(&["scan"]).is(0, "a/1\t1\nb/1\t2\nd\t4\n");
     }

@@ -1,4 +1,4 @@
-//! Goal: diff lists exactly the changes, and revert undoes them without overwriting a later write.
+//! Goal: diff lists exactly the changes, and revert and undelete undo them without overwriting a later write.
 //! Method: the real binary against a real kvd. `script` of util-linux provides the terminal for the question.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use nezha_client::{Client, ClientOptions};
 use nezha_jepsen::random;
 use serde_json::json;
 
-use crate::auth::{enable, run_as, with_users};
+use crate::auth::{enable, password, run_as, with_users};
 use crate::support::{Kvd, Output, Server, command, on_terminal};
 
 /// Runs a command line that must end with `code`.
@@ -155,9 +155,12 @@ async fn another_lease_is_a_change() {
     }
     run(&server, 0, "lease revoke 2");
     run(&server, 0, "diff k --rev 6").is(0, "modified\tk0\nmodified\tk1\ndeleted\tk3\nmodified\tk4\n");
-    run(&server, 0, "revert k --rev 6 --yes").prints("reverted: 3, skipped: 1, conflicts: 0\n");
+    let reverted = run(&server, 0, "revert k --rev 6 --yes");
+    reverted.prints("reverted: 4, skipped: 0, conflicts: 0\n");
+    contains(&reverted.stderr, &["delete  k4: its old lease has ended"]);
+    run(&server, 13, "revert k --rev 6 --yes").is(13, "reverted: 0, skipped: 1, conflicts: 0\n");
     run(&server, 0, "lease revoke 1");
-    run(&server, 0, "scan --keys-only").is(0, "k0\nk3\nk4\n");
+    run(&server, 0, "scan --keys-only").is(0, "k0\nk3\n");
 }
 
 #[test]
@@ -241,46 +244,148 @@ async fn random_reverts_equal_a_model() {
     }
 }
 
-/// Deletes a prefix, and returns the command that undoes this.
-fn undo_command(server: &Kvd, args: &[&str]) -> Option<String> {
-    let deleted = server.run(&[&["del"], args].concat());
-    assert_eq!(deleted.code, Some(0), "{deleted:?}");
-    let text = deleted
-        .stderr
-        .strip_prefix("to undo this and all later writes to ");
-    let command = text.map(|text| text.split_once(": ").unwrap().1);
-    assert!(command.is_some() || deleted.stderr.is_empty(), "{deleted:?}");
-    command.map(|command| command.trim_end().to_owned())
+/// Returns the commands that undo the deletes of a run.
+pub fn undo_commands(output: &Output) -> Vec<&str> {
+    let lines = output.stderr.lines();
+    Vec::from_iter(lines.filter_map(|line| line.strip_prefix("to undo this: ")))
+}
+
+/// Runs a printed command in a shell, which knows only the password of alice.
+pub fn paste(line: &str) -> Output {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &line.replacen("kvctl", "\"$0\"", 1)]);
+    shell.arg(command(&[], &[]).get_program());
+    let output = shell.env("KVCTL_PASSWORD", password("alice")).output().unwrap();
+    Output {
+        code: output.status.code(),
+        stdout: output.stdout,
+        stderr: String::from_utf8(output.stderr).unwrap(),
+    }
 }
 
 #[test]
-fn a_delete_of_a_prefix_prints_a_command_that_undoes_it() {
+fn a_delete_prints_a_command_that_undoes_it() {
     let server = Kvd::start();
-    server.insert(&[("a/1", "1"), ("it's $x", "2"), ("\u{1}a", "3")]);
-    server.run(&["put", "--", "-x", "4"]).is(0, "OK\n");
+    for key in ["612f31", "00", "0161", "2d78", "5c6e0a", "6974277320247a", "ff00"] {
+        run(&server, 0, &format!("put {key} v --encoding hex"));
+    }
     let rows = server.run(&["scan"]);
     for args in [
-        &["--prefix", "a/"][..],
+        &["a/1"][..],
+        &["--", "-x"],
+        &["\\n\n"],
+        &["00", "--encoding", "hex"],
+        &["--prefix", "a/"],
         &["--prefix", "it's $"],
         &["--prefix", "\u{1}"],
         &["--prefix", "--", "-"],
-        &["--prefix", "61", "--encoding", "hex"],
+        &["--prefix", "/w==", "--encoding", "base64"],
         &["--all"],
         &["a/0", "--range", "a/2"],
-        &["a/", "--range", "j"],
+        &["\\", "--range", "j\n"],
+        &["+", "--range=-y"],
         &["a", "--range", "", "--all"],
         &["", "--range", "b", "--all"],
     ] {
-        let line = undo_command(&server, args)
-            .unwrap()
-            .replacen("kvctl", "\"$0\" ", 1);
-        let mut shell = Command::new("sh");
-        shell.args(["-c", &line.replacen("revert", "revert --yes", 1)]);
-        let reverted = shell.arg(command(&[], &[]).get_program()).output().unwrap();
-        assert!(reverted.status.success(), "{line}: {reverted:?}");
+        let deleted = server.run(&[&["del"], args].concat());
+        let [line] = undo_commands(&deleted)[..] else {
+            panic!("{deleted:?}")
+        };
+        let counts = format!("restored: {}, skipped: 0, conflicts: 0\n", deleted.text().trim());
+        paste(&format!("{line} --yes")).prints(&counts);
         server.run(&["scan"]).is(0, rows.text());
     }
-    assert_eq!(undo_command(&server, &["--prefix", "absent/"]), None);
+    run(&server, 0, "del --prefix absent/").is(0, "0\n");
+}
+
+#[test]
+fn an_undelete_leaves_later_writes_alone() {
+    let server = Kvd::start();
+    server.insert(&["b1", "b2", "b3", "b4", "b5", "s"].map(|key| (key, "old")));
+    run(&server, 0, "del b5");
+    let deleted = run(&server, 0, "del a --range c");
+    server.insert(&["b2", "b3", "b6", "s", "t"].map(|key| (key, "new")));
+    run(&server, 0, "del b3");
+    let line = undo_commands(&deleted)[0].strip_prefix("kvctl ").unwrap();
+    let text = ask(&server, 13, line, || {
+        server.insert(&[("b4", "new")]);
+        run(&server, 0, "del b4");
+        "y\n"
+    });
+    contains(&text, &["conflict b2", "conflict b3", "conflict b4"]);
+    contains(&text, &["restored: 1, skipped: 0, conflicts: 3"]);
+    run(&server, 0, "scan").is(0, "b1\told\nb2\tnew\nb6\tnew\ns\tnew\nt\tnew\n");
+}
+
+#[test]
+fn an_undelete_restores_each_part_as_it_was_when_it_was_deleted() {
+    let server = Kvd::start_with("--max-txn-ops=2");
+    server.insert(&["k1", "k2", "k5", "k6", "k7"].map(|key| (key, "old")));
+    let delete = |part: &str| run(&server, 0, &format!("del {part} -w json")).json()["revision"].take();
+    let first = delete("k --range k5");
+    server.insert(&["k2", "k3", "k4", "k5", "k8"].map(|key| (key, "new")));
+    let others = [delete("k2"), delete("k3"), delete("k6")];
+    let second = delete("k5 --range l");
+    for (code, revisions, cause) in [
+        (1, "4".to_owned(), "has deleted none"),
+        (1, format!("4,{first}"), "has deleted none"),
+        (2, format!("{first},{}", others[0]), "not parts of one delete"),
+        (4, "99".to_owned(), "the current one is"),
+    ] {
+        let refused = run(
+            &server,
+            code,
+            &format!("undelete --prefix k --revisions {revisions}"),
+        );
+        contains(&refused.stderr, &[cause, "nothing was changed"]);
+    }
+    let line = format!("undelete --prefix k --revisions {first},{second} -w json");
+    assert_eq!(
+        run(&server, 13, &line).json(),
+        json!({ "restored": 4, "skipped": 0, "conflicts": 1, "transactions": 3 })
+    );
+    run(&server, 0, "scan").is(0, "k1\told\nk4\tnew\nk5\tnew\nk7\told\nk8\tnew\n");
+    let line = format!("undelete --prefix k --revisions {}", others[1]);
+    run(&server, 0, &line).prints("restored: 1, skipped: 0, conflicts: 0\n");
+    run(&server, 0, "get k3").is(0, "new");
+}
+
+#[tokio::test]
+async fn an_undelete_fails_if_it_skips_a_key_whose_lease_has_ended() {
+    let server = Kvd::start();
+    for id in 1..=2 {
+        client(&server).lease_grant(3600, id).await.unwrap();
+        run(&server, 0, &format!("put k{id} v --lease {id}"));
+    }
+    let deleted = run(&server, 0, "del --prefix k");
+    run(&server, 0, "lease revoke 1");
+    paste(undo_commands(&deleted)[0]).is(13, "restored: 1, skipped: 1, conflicts: 0\n");
+    let restored = run(&server, 0, "scan -w jsonl").json();
+    assert_eq!(restored["lease"], "0000000000000002");
+}
+
+#[test]
+fn a_user_with_one_range_undoes_a_delete_and_finishes_a_failed_undelete() {
+    let server = with_users("--max-txn-ops=1");
+    server.insert(&[("b", "1"), ("c", "2"), ("x", "3")]);
+    run(&server, 0, "role grant-permission app readwrite x");
+    run(&server, 0, "role grant-permission app readwrite b d");
+    enable(&server);
+    for line in ["del x", "del b --range d"] {
+        let deleted = run_as(&server, "alice", line);
+        let restored = paste(undo_commands(&deleted)[0]);
+        assert_eq!(restored.code, Some(0), "{restored:?}");
+    }
+    let grant = |keys| run_as(&server, "root", &format!("role grant-permission app {keys}"));
+    let deleted = run_as(&server, "alice", "del b --range d");
+    grant("read b d");
+    grant("readwrite b");
+    let failed = paste(undo_commands(&deleted)[0]);
+    contains(&failed.is(14, "").stderr, &["1 keys are written, and 0 more"]);
+    grant("readwrite c");
+    let rest = failed.stderr.split_once("to finish it, run ").unwrap().1;
+    paste(rest).prints("restored: 1, skipped: 0, conflicts: 0\n");
+    run_as(&server, "root", "scan").is(0, "b\t1\nc\t2\nx\t3\n");
 }
 
 #[test]
@@ -288,9 +393,11 @@ fn a_delete_that_the_history_cannot_hold_is_reported_as_final() {
     for options in ["--history=off", "--history-bytes-max=1MiB"] {
         let server = Kvd::start_with(options);
         let value = random::bytes(1, 2 << 20);
-        server.run_with_input(&["put", "a/1", "-"], &value).is(0, "OK\n");
-        let deleted = server.run(&["del", "--prefix", "a/"]);
-        contains(&deleted.prints("1\n").stderr, &["is final", "all other keys"]);
+        for line in ["del --prefix a/", "del a/1"] {
+            server.run_with_input(&["put", "a/1", "-"], &value).is(0, "OK\n");
+            let deleted = run(&server, 0, line);
+            contains(&deleted.prints("1\n").stderr, &["is final", "all other keys"]);
+        }
     }
 }
 

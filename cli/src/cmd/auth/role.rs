@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::show_change;
 use crate::args::Format;
-use crate::cmd::data::del::select;
+use crate::cmd::data::del::range::select;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{format_table, print, print_json_list, show_list};

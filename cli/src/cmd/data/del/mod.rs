@@ -1,11 +1,12 @@
+pub mod hint;
 mod parts;
+pub mod range;
+mod tally;
 
 use clap::Args;
-use nezha_api::errors::Reason;
-use nezha_api::etcd::{DeleteRangeRequest, RangeRequest};
+use nezha_api::etcd::DeleteRangeRequest;
 use nezha_api::prefix_range;
-use nezha_api::v1::ScanRequest;
-use nezha_client::{ClientError, Condition};
+use nezha_client::Condition;
 use serde::Serialize;
 
 use super::put::condition_not_met;
@@ -14,6 +15,8 @@ use crate::context::Context;
 use crate::encoding::Encoding;
 use crate::error::CliError;
 use crate::output::{HeaderJson, confirm, format_table, print, print_json, print_line};
+use range::{delete_request, select};
+use tally::Tally;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -25,9 +28,9 @@ Examples:
   kvctl del --all
 
 Prints the number of deleted keys. --prefix, --range and --all delete atomically, up to 1,000,000 keys or
-128 MiB of keys; beyond that, they print a warning and delete in several steps. If the history still holds
-the deleted values, they also print an undo command to stderr. If the values exceed the history's size
-limit (1 GiB or more by default), they warn that the delete is final and has dropped all earlier history.
+128 MiB of keys; beyond that, they print a warning and delete in several parts. The command that restores
+the deleted keys goes to stderr, also if only some parts were deleted. If the history cannot hold the values,
+a warning says instead that the delete is final.
 
 As a safeguard, an empty prefix or a range with an empty KEY or END requires --all or a confirmation.
 Exits with 2 if it cannot ask for one.
@@ -37,10 +40,6 @@ mod_revision and leader_id for several keys.";
 /// The error if --all accompanies a delete that needs no confirmation.
 pub const ALL_IS_MISPLACED: &str =
     "--all deletes all keys, or an open range; remove it to delete one key, a prefix or another range";
-
-const DELETE_IS_FINAL: &str = "\
-warning: this delete is final, and the earlier history of all other keys is gone too: the deleted values \
-exceed the history's size limit (--history-bytes-max of kvd), or the history is off";
 
 /// Arguments of `kvctl del`.
 #[derive(Debug, Args)]
@@ -80,14 +79,22 @@ pub async fn run(context: &Context, args: DelArgs) -> Result<(), CliError> {
         return delete_range(context, key, args).await;
     }
     let condition = args.if_revision.map_or(Condition::None, Condition::ModRevision);
+    let mut tally = Tally::new(delete_request(select(key.clone(), false, None)));
+    let in_flight = context.progress.delay_exit().await;
     let result = context.client.delete_if(key, condition).await?;
+    tally
+        .add(context, result.deleted.into(), result.header.revision)
+        .await;
+    drop(in_flight);
     let json = DelJson {
         succeeded: result.succeeded,
         deleted: result.deleted.into(),
         mod_revision: Some(result.mod_revision),
         header: (&result.header).into(),
     };
-    show(context, &json)?;
+    let shown = show(context, &json);
+    tally.print_undo();
+    shown?;
     if result.succeeded {
         Ok(())
     } else {
@@ -112,71 +119,17 @@ async fn delete_range(context: &Context, key: Vec<u8>, args: DelArgs) -> Result<
         None if args.all => return Err(CliError::Usage(ALL_IS_MISPLACED.into())),
         _ => {}
     }
-    let prefix = common_prefix(&request);
-    let range = parts::delete(context, request).await?;
+    let mut tally = Tally::new(request.clone());
+    let response = parts::delete(context, request, &mut tally).await?;
     let json = DelJson {
         succeeded: true,
-        deleted: range.response.deleted.cast_unsigned(),
+        deleted: tally.keys,
         mod_revision: None,
-        header: range.response.header.into(),
+        header: response.header.into(),
     };
-    context
-        .progress
-        .set(format!("{} keys were deleted", json.deleted));
-    show(context, &json)?;
-    if json.deleted > 0 {
-        print_undo(context, &[prefix], range.first_revision).await;
-    }
-    Ok(())
-}
-
-/// Prints the command that undoes the delete of each prefix at `revision`, or a warning if the history no
-/// longer has the values. Prints nothing for keys that the user may not read.
-pub async fn print_undo(context: &Context, prefixes: &[Vec<u8>], revision: u64) {
-    for prefix in prefixes {
-        let mut scan = context.client.scan(ScanRequest {
-            prefix: prefix.clone().into(),
-            revision: revision - 1,
-            keys_only: true,
-            limit_rows: 1,
-            ..ScanRequest::default()
-        });
-        match scan.next().await {
-            Ok(Some(_)) => {
-                let command = revert_command(context, prefix, revision - 1);
-                let keys = if prefix.is_empty() {
-                    "ALL keys"
-                } else {
-                    "the prefix"
-                };
-                nezha_support::errln!("to undo this and all later writes to {keys}: {command}");
-            }
-            Err(error) if error.reason() == Some(Reason::RevisionCompacted) => {
-                nezha_support::errln!("{DELETE_IS_FINAL}");
-                break;
-            }
-            // Each further prefix would wait for another timeout.
-            Err(ClientError::Unavailable { .. }) => break,
-            Ok(None) | Err(_) => {}
-        }
-    }
-}
-
-/// Returns the command that reverts `prefix` to `revision`.
-fn revert_command(context: &Context, prefix: &[u8], revision: u64) -> String {
-    let (encoding, quoted) = context.encoding.for_shell(prefix);
-    let mut options = format!("--revision {revision}{}", context.connection_args);
-    if prefix.is_empty() {
-        options += " --all";
-    }
-    if encoding != Encoding::Auto {
-        options += &format!(" --encoding {}", encoding.name());
-    }
-    if quoted.starts_with("'-") {
-        format!("kvctl revert {options} -- {quoted}")
-    } else {
-        format!("kvctl revert {quoted} {options}")
-    }
+    let shown = show(context, &json);
+    tally.print_undo();
+    shown
 }
 
 fn show(context: &Context, json: &DelJson) -> Result<(), CliError> {
@@ -192,22 +145,6 @@ fn show(context: &Context, json: &DelJson) -> Result<(), CliError> {
     }
 }
 
-/// Selects `key`, all keys with this prefix, or all keys from `key` up to `end`, exclusive.
-pub fn select(key: Vec<u8>, prefix: bool, end: Option<Vec<u8>>) -> RangeRequest {
-    // One zero byte is the first possible key, and as an end it sets no limit.
-    let bound = |key: Vec<u8>| if key.is_empty() { vec![0] } else { key };
-    let (key, range_end) = match end {
-        _ if prefix => prefix_range(&key),
-        Some(end) => (bound(key).into(), bound(end).into()),
-        None => (key.into(), Default::default()),
-    };
-    RangeRequest {
-        key,
-        range_end,
-        ..RangeRequest::default()
-    }
-}
-
 /// Describes the keys of a delete without a lower or an upper limit; `None` for other deletes. Such a delete
 /// needs a confirmation, because a variable of a script may be empty by mistake.
 pub fn describe_open_range(request: &DeleteRangeRequest, encoding: Encoding) -> Option<String> {
@@ -219,28 +156,5 @@ pub fn describe_open_range(request: &DeleteRangeRequest, encoding: Encoding) -> 
         (key, [0]) => Some(format!("ALL keys at or after '{}'", encoding.encode(key))),
         ([0], end) => Some(format!("ALL keys before '{}'", encoding.encode(end))),
         _ => None,
-    }
-}
-
-/// Returns the longest prefix of all keys in the range of `request`.
-pub fn common_prefix(request: &DeleteRangeRequest) -> Vec<u8> {
-    let covers_range = |prefix: &[u8]| match (&prefix_range(prefix).1[..], &request.range_end[..]) {
-        ([0], _) => true,
-        (_, [0]) => false,
-        (prefix_end, range_end) => range_end <= prefix_end,
-    };
-    let mut prefix = request.key.to_vec();
-    while !covers_range(&prefix) {
-        prefix.pop();
-    }
-    prefix
-}
-
-/// Returns the request that deletes the keys which `selected` selects.
-pub fn delete_request(selected: RangeRequest) -> DeleteRangeRequest {
-    DeleteRangeRequest {
-        key: selected.key,
-        range_end: selected.range_end,
-        prev_kv: false,
     }
 }

@@ -32,9 +32,10 @@ const EXAMPLES: &str = r#"Examples:
   kvctl scan user/ -w jsonl > users.jsonl && kvctl load users.jsonl
   echo '{"key":"greeting","value":"hello"}' | kvctl load -
 
-Each line is a JSON object with key and value, and optionally key_encoding, value_encoding and lease;
-other fields are ignored. Existing keys are overwritten, and if a key appears twice, its last row wins.
-Rows whose lease does not exist in this cluster are skipped.
+Each line is a JSON object with key and value, and optionally key_encoding, value_encoding and lease. The
+revisions and the version that scan prints are allowed, but the keys get new ones; any other field is an
+error. Existing keys are overwritten, and if a key appears twice, its last row wins. Rows whose lease does
+not exist in this cluster are skipped: all other rows are still written, and the exit code is 4.
 
 A load is not atomic, but it writes each row only once and survives a leader failover. After an error or
 Ctrl-C, it reports how many rows were written, how many have an unknown outcome, and the line to resume
@@ -113,14 +114,11 @@ pub async fn run(context: &Context, args: LoadArgs) -> Result<(), CliError> {
     let counts @ Counts { written, skipped, .. } = loader.counts.into_inner();
     if skipped > 0 {
         errln!(
-            "warning: skipped {skipped} rows whose leases do not exist; to load them as permanent keys, \
-             filter the input with `jq -c 'del(.lease)'`"
+            "skipped {skipped} rows whose leases do not exist; to load them as permanent keys, filter the \
+             input with `jq -c 'del(.lease)'`"
         );
     }
-    result.map_err(|error| CliError::Member {
-        exit: error.exit(),
-        text: format!("{error}\n{}", context.progress.text().unwrap_or_default()),
-    })?;
+    result.map_err(|error| error.with_progress(&context.progress.text().unwrap_or_default()))?;
     context
         .progress
         .set(format!("the load has finished, and has written {written} rows"));
@@ -128,7 +126,11 @@ pub async fn run(context: &Context, args: LoadArgs) -> Result<(), CliError> {
         "written: {written} ({}), skipped: {skipped}",
         format_bytes(counts.bytes)
     );
-    show(context, &counts, &text)
+    show(context, &counts, &text)?;
+    match skipped {
+        0 => Ok(()),
+        _ => Err(CliError::Reported(Exit::Refused)),
+    }
 }
 
 struct Loader<'a> {
@@ -147,7 +149,7 @@ impl Loader<'_> {
             let Some(last_line) = page.last().map(|row| row.line) else {
                 return rows.finish();
             };
-            self.skip_ended_leases(&mut page).await.map_err(request_error)?;
+            self.skip_ended_leases(&mut page).await?;
             let (pairs, origins) = deduplicate(page);
             self.update(|counts| counts.unknown = count_rows(&origins));
             let batches = pairs.chunks(TXN_PUTS_MAX).zip(origins.chunks(TXN_PUTS_MAX));
@@ -155,7 +157,7 @@ impl Loader<'_> {
             if let Some((origin, error)) = results.into_iter().find_map(Result::err) {
                 self.update(|counts| counts.complete_lines = origin.first_line - 1);
                 if !is_key_error(&error) {
-                    return Err(request_error(error));
+                    return Err(error.into());
                 }
                 let exit = exit_of(&error);
                 let text = format!("line {}: {error}", origin.last_line);
@@ -263,12 +265,4 @@ fn deduplicate(page: Vec<InputRow>) -> (Vec<KeyValue>, Vec<KeyRows>) {
         *last = pair;
     }
     keys.into_iter().unzip()
-}
-
-/// Omits the hint "nothing was changed", which refers only to the last request.
-fn request_error(error: ClientError) -> CliError {
-    match (exit_of(&error), error.to_string()) {
-        (Exit::Denied, _) => error.into(),
-        (exit, text) => CliError::Member { exit, text },
-    }
 }

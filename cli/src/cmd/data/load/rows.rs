@@ -9,6 +9,7 @@ use nezha_api::VALUE_BYTES_CEILING;
 use nezha_api::errors::STORE_IN_PIECES;
 use nezha_api::etcd::KeyValue;
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::batch::pair_bytes;
@@ -31,8 +32,9 @@ pub struct InputRow {
     pub line: u64,
 }
 
+/// An unknown field, such as `ttl`, is an error, because the row would be written without its effect.
 #[derive(Deserialize)]
-#[serde(expecting = "an object with a key and a value")]
+#[serde(deny_unknown_fields, expecting = "an object with a key and a value")]
 struct RowJson {
     key: String,
     #[serde(default)]
@@ -41,6 +43,15 @@ struct RowJson {
     #[serde(default)]
     value_encoding: Encoding,
     lease: Option<String>,
+    // The other fields of a scan describe the source, and ask for nothing.
+    #[serde(default, rename = "create_revision")]
+    _create_revision: IgnoredAny,
+    #[serde(default, rename = "mod_revision")]
+    _mod_revision: IgnoredAny,
+    #[serde(default, rename = "version")]
+    _version: IgnoredAny,
+    #[serde(default, rename = "value_bytes")]
+    _value_bytes: IgnoredAny,
 }
 
 /// The rows of the input, up to its end or its first invalid line.
@@ -60,6 +71,9 @@ impl Rows {
             for line in 1.. {
                 text.clear();
                 let parsed = match input.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut text) {
+                    Ok(0) if line < from_line => {
+                        Err(format!("the input ends before --from-line {from_line}"))
+                    }
                     Ok(0) => break,
                     Ok(bytes) if bytes as u64 == LINE_BYTES_MAX => {
                         Err(format!("line too long: limit {}", format_bytes(LINE_BYTES_MAX)))

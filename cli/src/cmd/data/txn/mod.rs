@@ -10,11 +10,11 @@ use std::path::PathBuf;
 use clap::Args;
 use nezha_api::etcd::request_op::Request;
 use nezha_api::etcd::response_op::Response;
-use nezha_api::etcd::{KeyValue, RequestOp, ResponseOp};
+use nezha_api::etcd::{DeleteRangeRequest, KeyValue, RequestOp, ResponseOp};
 use nezha_api::v1::Row;
 use serde::Serialize;
 
-use super::del::{common_prefix, print_undo};
+use super::del::hint::print_undo;
 use super::scan::Printer;
 use crate::args::Format;
 use crate::context::Context;
@@ -106,9 +106,9 @@ enum Summary {
     Put,
     Del {
         deleted: i64,
-        /// The prefix to revert, if the request has deleted a range.
+        /// The request, if it has deleted keys of a range.
         #[serde(skip)]
-        prefix: Option<Vec<u8>>,
+        range: Option<DeleteRangeRequest>,
     },
 }
 
@@ -136,8 +136,8 @@ pub async fn run(context: &Context, args: TxnArgs) -> Result<(), CliError> {
     };
     let pairs = requests.into_iter().zip(response.responses);
     let results = Vec::from_iter(pairs.filter_map(RequestResult::new));
-    let prefixes = Vec::from_iter(results.iter().filter_map(|result| match &result.summary {
-        Summary::Del { prefix, .. } => prefix.clone(),
+    let ranges = Vec::from_iter(results.iter().filter_map(|result| match &result.summary {
+        Summary::Del { range, .. } => range.clone(),
         _ => None,
     }));
     match context.plain_format() {
@@ -158,7 +158,7 @@ pub async fn run(context: &Context, args: TxnArgs) -> Result<(), CliError> {
             printed => printed?,
         },
     }
-    print_undo(context, &prefixes, revision.cast_unsigned()).await;
+    print_undo(context, &ranges, revision.cast_unsigned()).await;
     if succeeded {
         Ok(())
     } else {
@@ -202,9 +202,9 @@ impl RequestResult {
             ),
             (Request::RequestDeleteRange(del), Response::ResponseDeleteRange(response)) => {
                 let deleted = response.deleted;
-                let prefix = (deleted > 0 && !del.range_end.is_empty()).then(|| common_prefix(&del));
+                let range = (deleted > 0 && !del.range_end.is_empty()).then(|| del.clone());
                 (
-                    Summary::Del { deleted, prefix },
+                    Summary::Del { deleted, range },
                     del.prev_kv.then_some(response.prev_kvs),
                 )
             }

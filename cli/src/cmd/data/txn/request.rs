@@ -5,7 +5,8 @@ use nezha_api::etcd::request_op::Request;
 use nezha_api::etcd::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp};
 
 use super::line::Line;
-use crate::cmd::data::del::{ALL_IS_MISPLACED, delete_request, describe_open_range, select};
+use crate::cmd::data::del::range::{delete_request, select};
+use crate::cmd::data::del::{ALL_IS_MISPLACED, describe_open_range};
 use crate::cmd::data::lease::parse_id;
 use crate::encoding::Encoding;
 

@@ -101,7 +101,7 @@ mod tests {
     use nezha_api::etcd::{PutRequest, RangeRequest, RequestOp};
 
     use super::*;
-    use crate::cmd::data::del::delete_request;
+    use crate::cmd::data::del::range::delete_request;
 
     fn range(key: &'static str, range_end: &'static str) -> RangeRequest {
         RangeRequest {

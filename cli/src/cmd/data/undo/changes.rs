@@ -117,18 +117,15 @@ impl PrefixDiff {
     }
 
     fn cursors(&self, start: Bytes, end: Bytes, keys_only: bool) -> [PageReader; 2] {
-        [self.old_revision, self.new_revision].map(|revision| PageReader {
-            page: VecDeque::new(),
-            next_page: Some(ScanRequest {
+        [self.old_revision, self.new_revision].map(|revision| {
+            PageReader::new(ScanRequest {
                 prefix: self.prefix.clone(),
                 start: start.clone(),
                 end: end.clone(),
                 keys_only,
                 revision,
-                limit_rows: PAGE_ROWS_MAX,
-                limit_bytes: PAGE_BYTES_MAX,
                 ..ScanRequest::default()
-            }),
+            })
         })
     }
 
@@ -143,13 +140,31 @@ impl PrefixDiff {
     }
 }
 
-/// Reads a range in whole pages, because an open scan could expire while the other cursor advances.
-struct PageReader {
+/// Reads a range in whole pages, because an open scan could expire while the caller does other work.
+pub struct PageReader {
     page: VecDeque<Row>,
     next_page: Option<ScanRequest>,
 }
 
 impl PageReader {
+    /// `request` must name a revision, so that all pages show the same state.
+    pub fn new(request: ScanRequest) -> PageReader {
+        PageReader {
+            page: VecDeque::new(),
+            next_page: Some(ScanRequest {
+                limit_rows: PAGE_ROWS_MAX,
+                limit_bytes: PAGE_BYTES_MAX,
+                ..request
+            }),
+        }
+    }
+
+    /// Returns the next page, which is empty at the end.
+    pub async fn next_page(&mut self, client: &Client) -> Result<VecDeque<Row>, ClientError> {
+        self.peek(client).await?;
+        Ok(std::mem::take(&mut self.page))
+    }
+
     async fn peek(&mut self, client: &Client) -> Result<Option<&Bytes>, ClientError> {
         if let Some(mut request) = self.next_page.take_if(|_| self.page.is_empty()) {
             let mut scan = client.scan(request.clone());

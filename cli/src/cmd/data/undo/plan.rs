@@ -1,16 +1,17 @@
-//! The list of writes that a revert will make. The plan keeps its own copy of the old values, because these
-//! writes can fill up the history and so compact the very revision that they are restoring.
+//! The list of writes that a revert or an undelete will make. The plan keeps its own copy of the old values,
+//! because these writes can fill up the history and so compact the very revision that they are restoring.
 
 use std::collections::HashMap;
 use std::io::{self, Read, Seek, Write};
 
+use indicatif::ProgressBar;
 use nezha_client::{Client, ClientError};
 use nezha_support::errln;
 use prost::Message;
 use prost::bytes::Bytes;
 use tempfile::SpooledTempFile;
 
-use super::changes::{KeyDiff, PrefixDiff};
+use super::changes::KeyDiff;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::progress_bar;
@@ -43,71 +44,44 @@ impl Step {
     }
 }
 
-/// The steps of a revert, in key order.
+/// The maximum size of a transaction with several steps.
+#[derive(Clone, Copy)]
+pub struct BatchLimits {
+    pub keys: usize,
+    pub bytes: usize,
+}
+
+/// The steps, in key order.
 pub struct Plan {
     file: SpooledTempFile,
     pub steps: usize,
     pub deletes: usize,
-    /// Number of keys skipped because their old lease no longer exists.
+    /// Number of absent keys that cannot be restored, because their old lease has ended.
     pub skipped: usize,
-    /// Number of steps whose key has a lease, before or after the revert.
+    /// Number of steps whose key has a lease, before or after the step.
     pub leased: usize,
     pub txn_bytes: usize,
 }
 
 impl Plan {
-    /// Reads the old values. Lists the first steps and all skipped keys on stderr.
-    pub async fn build(context: &Context, changes: &PrefixDiff) -> Result<Plan, CliError> {
-        let bar = progress_bar(context, "revert: {pos} keys compared, {elapsed}", 0);
-        let mut leases = LeaseCache::default();
-        let mut plan = Plan {
-            file: SpooledTempFile::new(MEMORY_BYTES_MAX),
-            steps: 0,
-            deletes: 0,
-            skipped: 0,
-            leased: 0,
-            txn_bytes: 0,
-        };
-        let add = async |KeyDiff { key, old, new }| {
-            let current = new.and_then(|row| row.metadata).unwrap_or_default();
-            let step = Step {
-                key,
-                lease: old
-                    .as_ref()
-                    .and_then(|row| row.metadata)
-                    .unwrap_or_default()
-                    .lease,
-                value: old.map(|row| row.value),
-                mod_revision: current.mod_revision,
-            };
-            let key = context.encoding.encode(&step.key);
-            if leases.has_ended(&context.client, step.lease).await? {
-                bar.suspend(|| errln!("skip    {key}: its old lease has ended"));
-                plan.skipped += 1;
-                return Ok(());
+    /// Returns the steps in batches, none of which is empty.
+    pub fn into_batches(mut self, limits: BatchLimits) -> impl Iterator<Item = Result<Vec<Step>, CliError>> {
+        let steps = (0..self.steps).map(move |_| self.read().map_err(CliError::io(USE_FILE)));
+        let mut steps = steps.peekable();
+        std::iter::from_fn(move || {
+            let mut batch = Vec::new();
+            let mut bytes = 0;
+            while batch.len() < limits.keys
+                && let Some(step) = steps.peek()
+            {
+                bytes += step.as_ref().map_or(0, Step::txn_bytes);
+                if bytes > limits.bytes && !batch.is_empty() {
+                    break;
+                }
+                batch.extend(steps.next());
             }
-            if plan.steps < LISTED_KEYS_MAX {
-                let action = if step.value.is_some() { "restore" } else { "delete" };
-                bar.suspend(|| errln!("{action:<7} {key}"));
-            }
-            plan.leased += usize::from(step.lease != 0 || current.lease != 0);
-            plan.push(&step).map_err(CliError::io(USE_FILE))
-        };
-        changes.for_each(true, &bar, add).await?;
-        drop(bar);
-        if plan.steps > LISTED_KEYS_MAX {
-            errln!(
-                "and {} more; `kvctl diff` lists all keys",
-                plan.steps - LISTED_KEYS_MAX
-            );
-        }
-        plan.file.rewind().map_err(CliError::io(USE_FILE))?;
-        Ok(plan)
-    }
-
-    /// Returns the steps in key order.
-    pub fn into_steps(mut self) -> impl Iterator<Item = Result<Step, CliError>> {
-        (0..self.steps).map(move |_| self.read().map_err(CliError::io(USE_FILE)))
+            (!batch.is_empty()).then(|| batch.into_iter().collect())
+        })
     }
 
     fn push(&mut self, step: &Step) -> io::Result<()> {
@@ -124,6 +98,77 @@ impl Plan {
         let mut bytes = vec![0; usize::from_le_bytes(length)];
         self.file.read_exact(&mut bytes)?;
         Ok(Step::decode(Bytes::from(bytes))?)
+    }
+}
+
+/// Builds a plan. Lists the first steps and all skipped keys on stderr.
+pub struct Planner<'a> {
+    context: &'a Context,
+    /// Counts the keys that the caller has read.
+    pub bar: ProgressBar,
+    leases: LeaseCache,
+    plan: Plan,
+}
+
+impl<'a> Planner<'a> {
+    /// `name` is that of the command.
+    pub fn new(context: &'a Context, name: &str) -> Planner<'a> {
+        Planner {
+            context,
+            bar: progress_bar(context, &format!("{name}: {{pos}} keys read, {{elapsed}}"), 0),
+            leases: LeaseCache::default(),
+            plan: Plan {
+                file: SpooledTempFile::new(MEMORY_BYTES_MAX),
+                steps: 0,
+                deletes: 0,
+                skipped: 0,
+                leased: 0,
+                txn_bytes: 0,
+            },
+        }
+    }
+
+    /// Adds the step that undoes a change. Call it in key order.
+    pub async fn add(&mut self, KeyDiff { key, old, new }: KeyDiff) -> Result<(), CliError> {
+        let current = new.and_then(|row| row.metadata).unwrap_or_default();
+        let previous = old.as_ref().and_then(|row| row.metadata).unwrap_or_default();
+        let mut step = Step {
+            key,
+            value: old.map(|row| row.value),
+            lease: previous.lease,
+            mod_revision: current.mod_revision,
+        };
+        let key = self.context.encoding.encode(&step.key);
+        let mut cause = "";
+        // Without the change, the key would have ended with its lease.
+        if self.leases.has_ended(&self.context.client, step.lease).await? {
+            cause = ": its old lease has ended";
+            step.value = None;
+            step.lease = 0;
+        }
+        if step.value.is_none() && step.mod_revision == 0 {
+            self.bar.suspend(|| errln!("skip    {key}{cause}"));
+            self.plan.skipped += 1;
+            return Ok(());
+        }
+        if self.plan.steps < LISTED_KEYS_MAX {
+            let action = if step.value.is_some() { "restore" } else { "delete" };
+            self.bar.suspend(|| errln!("{action:<7} {key}{cause}"));
+        }
+        self.plan.leased += usize::from(step.lease != 0 || current.lease != 0);
+        self.plan.push(&step).map_err(CliError::io(USE_FILE))
+    }
+
+    pub fn finish(mut self) -> Result<Plan, CliError> {
+        self.bar.finish_and_clear();
+        if self.plan.steps > LISTED_KEYS_MAX {
+            errln!(
+                "and {} more; `kvctl diff` lists all changed keys",
+                self.plan.steps - LISTED_KEYS_MAX
+            );
+        }
+        self.plan.file.rewind().map_err(CliError::io(USE_FILE))?;
+        Ok(self.plan)
     }
 }
 

@@ -1,0 +1,257 @@
+//! Writes a plan in transactions that leave changed keys alone, and keeps count of how far it got.
+
+use std::fmt;
+
+use indicatif::ProgressBar;
+use nezha_api::errors::Reason;
+use nezha_api::etcd::request_op::Request;
+use nezha_api::etcd::response_op::Response;
+use nezha_api::etcd::{Compare, PutRequest, RequestOp, TxnRequest, TxnResponse};
+use nezha_client::{Client, ClientError};
+use nezha_support::errln;
+use prost::bytes::Bytes;
+
+use super::plan::{BatchLimits, LeaseCache, Plan, Step};
+use crate::cmd::data::del::range::{delete_request, select};
+use crate::context::Context;
+use crate::error::{CliError, Exit};
+use crate::output::progress_bar;
+
+/// Transaction limits that apply on every server, and the default of `--max-txn-ops`.
+const TXN_BYTES_MAX: usize = 64 << 20;
+const TXN_KEYS_MAX: usize = 10_000;
+const TXN_KEYS_DEFAULT: usize = 128;
+/// Maximum size of a transaction with several keys if the plan is not atomic.
+const BATCH_BYTES_MAX: usize = 4 << 20;
+
+/// The cause of most conflicts.
+pub const KEY_HAS_CHANGED: &str = "a later write has changed the key";
+
+/// What has become of the keys of a plan. `Display` prints the numbers of keys, the first without a name.
+#[derive(Default)]
+pub struct Counts {
+    pub written: usize,
+    pub skipped: usize,
+    pub conflicts: usize,
+    pub transactions: usize,
+}
+
+impl Counts {
+    /// Fails if a key was left alone.
+    pub fn check_complete(&self) -> Result<(), CliError> {
+        match self.skipped + self.conflicts {
+            0 => Ok(()),
+            keys => Err(CliError::Member {
+                exit: Exit::TargetChanged,
+                text: format!("{keys} keys were skipped or had a conflict; check them with `kvctl history`"),
+            }),
+        }
+    }
+}
+
+impl fmt::Display for Counts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{}, skipped: {}, conflicts: {}",
+            self.written, self.skipped, self.conflicts
+        )
+    }
+}
+
+/// Writes the batches of a plan.
+pub struct Writer<'a> {
+    context: &'a Context,
+    /// Name of the command.
+    name: &'static str,
+    /// Completes "to finish it, ...".
+    resume: String,
+    bar: ProgressBar,
+    counts: Counts,
+}
+
+impl<'a> Writer<'a> {
+    pub fn new(context: &'a Context, name: &'static str, plan: &Plan) -> Writer<'a> {
+        let template = format!("{name}: {{bar:30}} {{pos}} of {{len}} keys, {{elapsed}}");
+        Writer {
+            context,
+            name,
+            resume: String::new(),
+            bar: progress_bar(context, &template, plan.steps as u64),
+            counts: Counts {
+                skipped: plan.skipped,
+                ..Counts::default()
+            },
+        }
+    }
+
+    /// Returns the size of the transactions, and tells the user what to expect of them. The user must be
+    /// allowed to read `key`.
+    pub async fn choose_limits(&self, plan: &Plan, key: &Bytes) -> Result<BatchLimits, ClientError> {
+        let name = self.name;
+        if plan.leased > 0 {
+            errln!(
+                "warning: {} of these keys have leases; if they are locks, their owners change",
+                plan.leased
+            );
+        }
+        let keys = probe_txn_keys(&self.context.client, key, plan.steps).await?;
+        let bytes = if plan.steps == 1 || plan.steps == keys && plan.txn_bytes <= TXN_BYTES_MAX {
+            errln!("the {name} is atomic: all keys without a conflict change in one revision");
+            TXN_BYTES_MAX
+        } else {
+            errln!(
+                "the {name} is not atomic: it exceeds one transaction (64 MiB, or --max-txn-ops of kvd), so \
+                 clients can read a partly restored state"
+            );
+            BATCH_BYTES_MAX
+        };
+        Ok(BatchLimits { keys, bytes })
+    }
+
+    /// Sets the words that complete "to finish it, ..." if the command ends early.
+    pub fn set_resume(&mut self, resume: String) {
+        self.resume = resume;
+        self.report(0);
+    }
+
+    /// Writes a batch in one transaction, which it repeats without the keys that have a conflict. Returns
+    /// the revision and the steps of the transaction, unless no key is left.
+    pub async fn write(&mut self, mut batch: Vec<Step>) -> Result<Option<(u64, Vec<Step>)>, ClientError> {
+        while !batch.is_empty() {
+            self.report(batch.len());
+            let result = self.context.client.txn(transaction(&batch)).await;
+            if result.as_ref().is_ok_and(|response| response.succeeded) {
+                self.counts.written += batch.len();
+                self.counts.transactions += 1;
+                self.bar.inc(batch.len() as u64);
+            }
+            if !matches!(result, Err(ClientError::OutcomeUnknown { .. })) {
+                self.report(0);
+            }
+            batch = match result {
+                Ok(response) if response.succeeded => {
+                    let revision = response.header.unwrap_or_default().revision;
+                    return Ok(Some((revision.cast_unsigned(), batch)));
+                }
+                Ok(response) => self.without_changed_keys(batch, response),
+                Err(error) if error.reason() == Some(Reason::LeaseNotFound) => {
+                    self.without_ended_leases(batch).await?
+                }
+                Err(error) => return Err(error),
+            };
+        }
+        Ok(None)
+    }
+
+    /// Names a key that is left alone.
+    pub fn conflict(&mut self, key: &[u8], cause: &str) {
+        self.counts.conflicts += 1;
+        let key = self.context.encoding.encode(key);
+        self.bar.suspend(|| errln!("conflict {key}: {cause}"));
+    }
+
+    /// Counts a written key as a conflict, because the caller has taken the write back.
+    pub fn retract(&mut self, key: &[u8]) {
+        self.counts.written -= 1;
+        self.conflict(key, KEY_HAS_CHANGED);
+        self.report(0);
+    }
+
+    /// Returns the final counts.
+    pub fn finish(self) -> Counts {
+        self.context.progress.set(format!(
+            "the {} has finished, and has written {} keys",
+            self.name, self.counts.written
+        ));
+        self.counts
+    }
+
+    fn without_changed_keys(&mut self, batch: Vec<Step>, response: TxnResponse) -> Vec<Step> {
+        let mut rest = Vec::new();
+        for (step, read) in batch.into_iter().zip(response.responses) {
+            if let Some(Response::ResponseRange(read)) = read.response
+                && read.kvs.first().map_or(0, |pair| pair.mod_revision as u64) == step.mod_revision
+            {
+                rest.push(step);
+            } else {
+                self.conflict(&step.key, KEY_HAS_CHANGED);
+            }
+        }
+        rest
+    }
+
+    async fn without_ended_leases(&mut self, batch: Vec<Step>) -> Result<Vec<Step>, ClientError> {
+        let mut leases = LeaseCache::default();
+        let mut rest = Vec::new();
+        for step in batch {
+            if leases.has_ended(&self.context.client, step.lease).await? {
+                self.conflict(&step.key, "its old lease has ended since the plan");
+            } else {
+                rest.push(step);
+            }
+        }
+        Ok(rest)
+    }
+
+    /// Sets the text for an early end, at which the outcome of `unknown` keys is open.
+    fn report(&self, unknown: usize) {
+        self.context.progress.set(format!(
+            "the {} is incomplete: {} keys are written, and {unknown} more have an unknown outcome; to \
+             finish it, {}",
+            self.name, self.counts.written, self.resume
+        ));
+    }
+}
+
+/// Adds to an error how far the command got, and the usual cause of a missing permission.
+pub fn explain(context: &Context, error: CliError) -> CliError {
+    let mut progress = context.progress.text().unwrap_or_default();
+    if error.exit() == Exit::Denied {
+        progress.insert_str(0, "keys with the leases of other users may need the role root\n");
+    }
+    error.with_progress(&progress)
+}
+
+/// Returns a batch size that the server accepts, at most `keys`. No call returns `--max-txn-ops`, so this
+/// sends transactions that only compare `key`.
+async fn probe_txn_keys(client: &Client, key: &Bytes, keys: usize) -> Result<usize, ClientError> {
+    let mut keys = keys.min(TXN_KEYS_MAX);
+    loop {
+        let probe = TxnRequest {
+            compare: vec![Compare::mod_revision_is(key.clone(), 0); keys],
+            ..TxnRequest::default()
+        };
+        match client.txn(probe).await {
+            Err(error) if keys > 1 && error.reason() == Some(Reason::InvalidRequest) => {
+                keys = (keys / 2).min(TXN_KEYS_DEFAULT);
+            }
+            result => return result.map(|_| keys),
+        }
+    }
+}
+
+/// Returns a transaction that writes all keys if none has changed, and otherwise reads their revisions.
+fn transaction(batch: &[Step]) -> TxnRequest {
+    let mut txn = TxnRequest::default();
+    let operation = |request| RequestOp {
+        request: Some(request),
+    };
+    for step in batch {
+        let mut range = select(step.key.to_vec(), false, None);
+        range.keys_only = true;
+        txn.compare
+            .push(Compare::mod_revision_is(step.key.clone(), step.mod_revision));
+        txn.success.push(operation(match step.value.clone() {
+            Some(value) => Request::RequestPut(PutRequest {
+                key: step.key.clone(),
+                value,
+                lease: step.lease,
+                ..PutRequest::default()
+            }),
+            None => Request::RequestDeleteRange(delete_request(range.clone())),
+        }));
+        txn.failure.push(operation(Request::RequestRange(range)));
+    }
+    txn
+}
