@@ -12,7 +12,7 @@ pub struct PastArgs {
     /// Read the state at this revision
     #[arg(long, visible_alias = "rev", value_name = "N")]
     revision: Option<u64>,
-    /// Read the state at this time, to within a second: '10 minutes ago', or 2026-12-24T18:30:00Z
+    /// Read the state at this time: '10 minutes ago', or 2026-12-24T18:30:00Z
     #[arg(long, value_name = "TIME", value_parser = nezha_support::time::parse_time)]
     at: Option<u64>,
 }

@@ -81,6 +81,10 @@ pub const DELETED_KEYS_MAX: u64 = 1_000_000;
 /// Maximum sum of the lengths of these keys.
 #[doc(hidden)]
 pub const DELETED_KEY_BYTES_MAX: u64 = 128 << 20;
+/// Interval at which a leader logs its clock, in milliseconds. Below feature level 8, writes have no other
+/// time, so their times may be early by this much.
+#[doc(hidden)]
+pub const CLOCK_INTERVAL_MS: u64 = 1000;
 
 /// Size above which a request has more time than its timeout, in bytes; see [`transfer_time`].
 pub const LARGE_REQUEST_BYTES: usize = 64 << 10;

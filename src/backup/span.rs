@@ -2,6 +2,7 @@
 
 use std::ops::RangeInclusive;
 
+use nezha_api::CLOCK_INTERVAL_MS;
 use nezha_api::v1::LogPosition;
 
 use crate::file::BackupFile;
@@ -64,7 +65,11 @@ impl<'c> Span<'c> {
         let precedes = |end: &LogPosition| {
             end.index <= previous.index || end.index <= last.index && end.time_ms <= time_ms
         };
-        let snapshot = self.snapshots.iter().rfind(|file| precedes(file.end()))?;
+        let mut usable = self.snapshots.iter().filter(|file| precedes(file.end()));
+        let oldest = usable.next()?;
+        // A snapshot of an earlier release may have writes from the second after its time.
+        let is_clear = |end: &LogPosition| end.time_ms.abs_diff(time_ms) >= CLOCK_INTERVAL_MS;
+        let snapshot = usable.rfind(|file| is_clear(file.end())).unwrap_or(oldest);
         Some(self.files_from(snapshot, |end| end.index >= last.index))
     }
 

@@ -17,7 +17,8 @@ pub(super) struct HistoryOptions {
     #[arg(long, value_name = "MODE", default_value = "on")]
     history: HistoryMode,
     /// Maximum size of the history, beyond which the oldest revisions are compacted [default: 1GiB, or about
-    /// a quarter of the current keys and values if that is more; less when disk space is low]
+    /// a quarter of the current keys and values if that is more, plus the largest amount by which they have
+    /// shrunk within an hour; less when disk space is low]
     #[arg(long, value_name = "BYTES", value_parser = |text: &str| parse_size::parse_size(text))]
     history_bytes_max: Option<u64>,
     /// Whether --auto-compaction-retention is a time or a number of revisions

@@ -15,7 +15,7 @@ pub struct RestoreOptions {
     /// restores nothing, and refuses other restore options than those of its first start
     #[arg(long, value_name = "TARGET", help_heading = "Restore")]
     pub restore_from: Option<String>,
-    /// Restore the state at this time, to within a second, such as 2026-12-24T18:30:00Z [default: the newest]
+    /// Restore the state at this time, such as 2026-12-24T18:30:00Z [default: the newest]
     #[arg(long, value_name = "TIME", value_parser = parse_fixed_time, help_heading = "Restore")]
     restore_at: Option<u64>,
     /// Restore the state at this revision

@@ -3,19 +3,19 @@
 //! It then replaces the backup's membership with `--initial-cluster`. As the only member with a log, it wins
 //! the election, and the others receive the data from it as a snapshot.
 
+mod time;
+
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use nezha_api::log::request::Request;
 use nezha_api::v1::LogPosition;
-use nezha_backup::{BackupError, BackupFile, Catalog, Item, JUMP_MS, RestorePoint, Target};
+use nezha_backup::{BackupError, BackupFile, Catalog, Item, RestorePoint, Target};
 use nezha_config::RestoreOptions;
 use nezha_raft::{MemberAddrs, NodeId, OfflineStore, decode_entries};
-use nezha_store::{StoreError, command, log_position};
+use nezha_store::{StoreError, log_position};
 use nezha_support::time::format_time;
-use nezha_vlog::{Entry, Payload};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
@@ -51,7 +51,13 @@ pub fn restore(
     let files = catalog.plan(point)?;
     let mut reader = BackupReader::new(&target, &files, &report);
     reader.install_snapshot(&mut store)?;
-    reader.replay_log(&mut store, point, u64::MAX)?;
+    let history = store.store.reader().index().state().history;
+    let (revision_max, last_index) = match point {
+        RestorePoint::End => (u64::MAX, u64::MAX),
+        RestorePoint::Revision(revision) => (revision, u64::MAX),
+        RestorePoint::Time(time_ms) => (u64::MAX, time::last_index_at(&target, &files, &history, time_ms)?),
+    };
+    reader.replay_log(&mut store, revision_max, last_index)?;
     let state = store.store.reader().index().state();
     let end = files[files.len() - 1].end();
     let time_ms = match point {
@@ -180,21 +186,15 @@ impl<'a> BackupReader<'a> {
         }
     }
 
-    /// Applies the log files up to `point`, and at most up to `last_index`. Both lie in the last file, which
+    /// Applies the log files up to `revision_max`, and at most up to `last_index`. The file in which it stops
     /// is still verified to its end.
     pub fn replay_log(
         mut self,
         store: &mut OfflineStore,
-        point: RestorePoint,
+        revision_max: u64,
         mut last_index: u64,
     ) -> Result<(), RestoreError> {
-        let (revision_max, time_max) = match point {
-            RestorePoint::End => (u64::MAX, u64::MAX),
-            RestorePoint::Revision(revision) => (revision, u64::MAX),
-            RestorePoint::Time(time_ms) => (u64::MAX, time_ms),
-        };
-        let mut last_clock_ms = 0;
-        while let Some(file) = self.files.first() {
+        while !self.files.is_empty() {
             let mut entries = match self.next_item()? {
                 Item::Data { data, .. } => decode_entries(data).map_err(|error| self.corrupt(error))?,
                 Item::End { header, .. } if header.end.index > last_index => break,
@@ -203,27 +203,6 @@ impl<'a> BackupReader<'a> {
                     continue;
                 }
             };
-            if self.files.len() == 1 && time_max != u64::MAX {
-                let new = entries
-                    .iter()
-                    .filter(|entry| entry.log_id.index > store.store.reader().applied_index());
-                for (index, clock_ms) in new.filter_map(|entry| Some((entry.log_id.index, clock_of(entry)?)))
-                {
-                    // A backup of 0.2.0 does not record the jumps within a file.
-                    if std::mem::replace(&mut last_clock_ms, clock_ms) > clock_ms.saturating_add(JUMP_MS) {
-                        let reason = format!(
-                            "the clock has jumped between revisions {} and {}, around this time. Next: \
-                             choose one with --restore-revision",
-                            store.store.reader().index().revision(),
-                            file.end().revision
-                        );
-                        return Err(self.target.invalid(reason).into());
-                    }
-                    if clock_ms > time_max {
-                        last_index = last_index.min(index.saturating_sub(1));
-                    }
-                }
-            }
             // The file may overlap the snapshot or the previous file.
             let wanted = store.store.reader().applied_index() + 1..=last_index;
             entries.retain(|entry| wanted.contains(&entry.log_id.index));
@@ -233,17 +212,5 @@ impl<'a> BackupReader<'a> {
             }
         }
         Ok(())
-    }
-}
-
-/// Returns the time that `entry` states for the entries after it, in milliseconds since 1970.
-fn clock_of(entry: &Entry) -> Option<u64> {
-    let Payload::Command(command) = &entry.payload else {
-        return None;
-    };
-    match command::decode_request(&Bytes::copy_from_slice(command.request()), entry.log_id.index).ok()? {
-        (_, Request::ClockMs(clock_ms)) => Some(clock_ms),
-        (_, Request::SetHistoryLimit(limit)) => Some(limit.clock_ms),
-        _ => None,
     }
 }

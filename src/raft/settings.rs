@@ -18,6 +18,8 @@ pub struct RaftSettings {
     pub snapshot_bytes_per_second: u64,
     /// Limit with which the leader switches the history on before a write, in bytes. Default 0: it stays off.
     pub history_bytes_max: u64,
+    /// Whether that limit grows by the amount by which the store shrinks. Default false.
+    pub history_keeps_shrinkage: bool,
     /// Whether this member leads only if no other can. Default false.
     pub is_tie_breaker: bool,
 }
@@ -30,6 +32,7 @@ impl Default for RaftSettings {
             message_bytes_max: 80 << 20,
             snapshot_bytes_per_second: 0,
             history_bytes_max: 0,
+            history_keeps_shrinkage: false,
             is_tie_breaker: false,
         }
     }

@@ -1,14 +1,14 @@
 //! Encodes and decodes the commands in the Raft log.
 //!
-//! Every write to keys is a transaction. The common case, a put or delete of one key with neither a user nor
-//! a tag, has a compact form without a request. In all other commands, the bytes that the log calls the
+//! Every write to keys is a transaction. The common case, a put or delete of one key without a user, a tag
+//! or a time, has a compact form without a request. In all other commands, the bytes that the log calls the
 //! request consist of:
 //!
 //! ```text
 //! length of the header (varint; 0: none), `nezha.log.v1.Header`, `nezha.log.v1.Request`
 //! ```
 //!
-//! A plain put with a tag has only the header.
+//! A plain put with a tag or a time has only the header.
 
 use std::borrow::Cow;
 use std::mem::take;
@@ -136,6 +136,28 @@ pub fn import(caller: Caller, mut request: ImportRequest, token_key: Option<Toke
     )
 }
 
+/// Adds the leader's time to an unsealed command, without copying its values. Needs
+/// [`feature_level::V0_6`].
+pub fn stamp(mut command: Command, time_ms: u64) -> Command {
+    if command.request().is_empty() && !command.has_puts() {
+        // The compact form of a delete cannot have a header.
+        let key = Bytes::copy_from_slice(command.unsealed_keys().next().expect("a delete has a key"));
+        let delete = single_key_txn(&key, delete_key(&key), None);
+        command = request_of(Caller::ANONYMOUS, Request::Txn(delete));
+    }
+    let mut request = command.request();
+    let mut header = Header::default();
+    if !request.is_empty() {
+        header = Header::decode_length_delimited(&mut request).expect("this build has encoded it");
+    }
+    header.feature_level = header.feature_level.max(feature_level::V0_6);
+    header.time_ms = time_ms;
+    let mut stamped = header.encode_length_delimited_to_vec();
+    stamped.extend_from_slice(request);
+    command.replace_request(&stamped);
+    command
+}
+
 /// Result of a command from [`put`] or [`delete`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WriteResult {
@@ -207,10 +229,7 @@ fn single_key_txn(key: &Bytes, write: Operation, precondition: Option<u64>) -> T
 
 /// `request`: `None` for a plain put with a tag.
 fn encode(author: Author, request: Option<Request>, values: &[(Bytes, Bytes)]) -> Command {
-    Command::with_request(&encode_request(author, request), values)
-}
-
-fn encode_request(Author { caller, tag }: Author, request: Option<Request>) -> Vec<u8> {
+    let Author { caller, tag } = author;
     let of_tag = tag.map(|_| feature_level::WRITE_IDS);
     let level = of_tag.max(request.as_ref().map(feature_level::needed_by));
     let header = Header {
@@ -218,7 +237,12 @@ fn encode_request(Author { caller, tag }: Author, request: Option<Request>) -> V
         user_id: caller.user_id,
         login_revision: caller.login_revision,
         tag,
+        time_ms: 0,
     };
+    Command::with_request(&encode_request(&header, request), values)
+}
+
+fn encode_request(header: &Header, request: Option<Request>) -> Vec<u8> {
     let request = log::Request { request };
     let mut bytes = Vec::with_capacity(1 + header.encoded_len() + request.encoded_len());
     header
@@ -265,7 +289,7 @@ fn decode_parts(bytes: &Bytes, log_index: u64) -> Result<(Header, Cow<'static, R
     feature_level::check("a log entry", header.feature_level)?;
     // The decoder skips unknown fields, which then makes a message shorter.
     let header_len = prost::length_delimiter_len(header.encoded_len()) + header.encoded_len();
-    if header.tag.is_some() && header_len == bytes.len() {
+    if (header.tag.is_some() || header.time_ms > 0) && header_len == bytes.len() {
         return Ok((header, Cow::Borrowed(&PLAIN_PUT)));
     }
     let mut rest = bytes.clone();
@@ -283,14 +307,14 @@ pub fn redact(entry: &mut Entry) -> Result<(), IndexError> {
     {
         let (header, mut request) = decode_request(&Bytes::copy_from_slice(command.request()), log_index)?;
         if token_key::redact_request(&mut request) {
-            *command = command.with_other_request(&encode_request(Author::from(&header), Some(request)));
+            *command = command.with_other_request(&encode_request(&header, Some(request)));
         }
     }
     Ok(())
 }
 
-/// A request, and the caller whose permissions it needs.
-pub(super) type DecodedCommand = (Caller, Cow<'static, Request>);
+/// A request with its header.
+pub(super) type DecodedCommand = (Header, Cow<'static, Request>);
 
 /// Decodes the command at `log_index`. Errors: `UnsupportedLevel`, `UnknownRequest`.
 pub(super) fn decode(
@@ -300,13 +324,12 @@ pub(super) fn decode(
 ) -> Result<DecodedCommand, IndexError> {
     if let ([], [record]) = (&request[..], records) {
         if !record.is_delete {
-            return Ok((Caller::ANONYMOUS, Cow::Borrowed(&PLAIN_PUT)));
+            return Ok((Header::default(), Cow::Borrowed(&PLAIN_PUT)));
         }
         let delete = single_key_txn(&record.key, delete_key(&record.key), None);
-        return Ok((Caller::ANONYMOUS, Cow::Owned(Request::Txn(delete))));
+        return Ok((Header::default(), Cow::Owned(Request::Txn(delete))));
     }
-    let (header, request) = decode_parts(request, log_index)?;
-    Ok((Author::from(&header).caller, request))
+    decode_parts(request, log_index)
 }
 
 #[cfg(test)]
@@ -358,6 +381,26 @@ mod tests {
             (level(10), level(1000)),
             (feature_level::FIRST, feature_level::COMPRESSION)
         );
+    }
+
+    #[test]
+    fn a_stamp_changes_neither_author_nor_request_nor_values() {
+        let key = Bytes::from("key");
+        let plain_delete = Request::Txn(single_key_txn(&key, delete_key(&key), None));
+        for caller in [Caller::ANONYMOUS, Caller::MEMBER] {
+            for (command, expected, values) in [
+                (put(caller, key.clone(), "value".into(), 0, None), &*PLAIN_PUT, 1),
+                (delete(caller, &key, None), &plain_delete, 0),
+            ] {
+                let stamped = stamp(command, u64::MAX).seal(1);
+                let received = Command::from_bytes(stamped.as_bytes().clone()).unwrap();
+                let (header, request) = decode_request(&received.request().to_vec().into(), 1).unwrap();
+                assert_eq!((header.time_ms, &request), (u64::MAX, expected));
+                assert_eq!(Author::from(&header), caller.into());
+                assert_eq!(needed_level(&received), feature_level::V0_6);
+                assert_eq!(received.key_value_bytes(), values * 8);
+            }
+        }
     }
 
     #[test]

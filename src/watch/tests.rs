@@ -110,6 +110,7 @@ impl Fixture {
         self.request(Request::SetHistoryLimit(SetHistoryLimit {
             bytes_max,
             clock_ms: 0,
+            ..SetHistoryLimit::default()
         }));
     }
 

@@ -2,11 +2,14 @@
 //!
 //! The history is replicated state, so the leader sets one limit that must fit every disk. Garbage counts as
 //! free space here, because it is reclaimed before any history is dropped.
+//!
+//! With the default limit and ample space, the history also keeps the store's recent shrinkage, such as the
+//! values of a large delete. These bytes count as data here, so that a delete does not move the limit.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use super::state::{MemberDisk, State};
+use super::state::{ClusterDisks, MemberDisk, State};
 
 /// A lack of disk space never pushes the history limit below this many bytes.
 pub const HISTORY_BYTES_MIN: u64 = 1 << 20;
@@ -15,7 +18,7 @@ const HISTORY_BYTES_DEFAULT: u64 = 1 << 30;
 /// How long a minority must be low on disk space before the limit falls. Other programs often fill a disk
 /// only briefly, and dropped revisions do not come back.
 const SHORTAGE_GRACE: Duration = Duration::from_mins(5);
-/// How long the default limit stays up after the data has shrunk, so that a large delete can be undone.
+/// How long the default limit stays up after the data has shrunk, so that a large delete drops no revision.
 const PEAK_PERIOD: Duration = Duration::from_hours(1);
 
 /// The history size limit that the operator has configured.
@@ -42,6 +45,15 @@ impl HistoryLimit {
     }
 }
 
+/// The history limit that the leader should propose.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HistoryDecision {
+    /// The limit in bytes; 0 turns the history off.
+    pub bytes_max: u64,
+    /// Whether the history may also hold the amount by which the store has recently shrunk.
+    pub keeps_shrinkage: bool,
+}
+
 /// What this member has observed since it became the leader.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Trend {
@@ -53,28 +65,37 @@ pub(super) struct Trend {
 }
 
 impl Trend {
-    /// Returns the limit in bytes, or `None` if this member is not the leader.
-    ///
-    /// The limit falls immediately if it is too high for a disk that the majority needs, and otherwise after
-    /// [`SHORTAGE_GRACE`].
-    pub(super) fn limit(&mut self, configured: HistoryLimit, state: &State) -> Option<u64> {
+    /// Returns the limit, or `None` if this member is not the leader.
+    pub(super) fn decide(&mut self, configured: HistoryLimit, state: &State) -> Option<HistoryDecision> {
         let Some(disks) = &state.history.disks else {
             *self = Trend::default();
             return None;
         };
-        let current = state.history.bytes_max;
         let wanted = self.wanted(configured, state);
+        let bytes_max = self.limit_for_disks(wanted, disks, state);
+        let has_space = bytes_max >= wanted.min(state.history.bytes_max).max(HISTORY_BYTES_DEFAULT);
+        Some(HistoryDecision {
+            bytes_max,
+            keeps_shrinkage: configured == HistoryLimit::Relative && has_space,
+        })
+    }
+
+    /// Returns the limit in bytes. It falls immediately if it is too high for a disk that the majority needs,
+    /// and otherwise after [`SHORTAGE_GRACE`].
+    fn limit_for_disks(&mut self, wanted: u64, disks: &ClusterDisks, state: &State) -> u64 {
+        let current = state.history.bytes_max;
         let limit = |space| wanted.min(limit_for_space(current, space));
         let by_size = |disk: &MemberDisk| limit(disk.total_bytes.saturating_sub(state.data_bytes));
-        let by_space = |disk: &MemberDisk| limit(disk.usable_bytes.saturating_add(state.history.bytes));
+        let used_bytes = state.history.bytes.min(current);
+        let by_space = |disk: &MemberDisk| limit(disk.usable_bytes.saturating_add(used_bytes));
         let for_sizes = disks.members.iter().map(by_size).fold(wanted, u64::min);
         let for_all = disks.members.iter().map(by_space).fold(for_sizes, u64::min);
         if for_all >= current.min(wanted) {
             self.short_since = None;
-            return Some(for_all);
+            return for_all;
         }
         if state.now - *self.short_since.get_or_insert(state.now) >= SHORTAGE_GRACE {
-            return Some(for_all);
+            return for_all;
         }
         let mut voters = Vec::from_iter(disks.members.iter().filter(|disk| disk.is_voter).map(by_space));
         voters.sort_unstable();
@@ -83,9 +104,9 @@ impl Trend {
         // A small disk counts at once only if this drops no revision: on some file systems, other files
         // reduce the reported size.
         if state.history.bytes <= for_sizes {
-            Some(needed.min(for_sizes))
+            needed.min(for_sizes)
         } else {
-            Some(needed)
+            needed
         }
     }
 

@@ -46,7 +46,7 @@ mod tests;
 use std::time::Duration;
 
 pub use catch_up::CatchUp;
-pub use history::{HISTORY_BYTES_MIN, HistoryLimit};
+pub use history::{HISTORY_BYTES_MIN, HistoryDecision, HistoryLimit};
 pub use jobs::{JobRequest, ManualRun, SEALED_GARBAGE_MIN};
 pub use pins::LONG_PIN;
 pub use purge_point::PurgePoint;
@@ -82,8 +82,8 @@ pub struct Decisions {
     pub is_gc_exhausted: bool,
     /// Ids of the readers whose pins must be revoked.
     pub revoked_readers: Vec<u64>,
-    /// The history limit that the leader should propose, in bytes; 0 turns the history off.
-    pub history_bytes_max: Option<u64>,
+    /// The history limit that the leader should propose.
+    pub history_limit: Option<HistoryDecision>,
     /// Rate limit for puts, in bytes per second; `None` means unlimited.
     pub write_pace: Option<u64>,
     /// Time until the next decision.
@@ -173,7 +173,7 @@ pub fn decide(settings: &Settings, mut state: State, previous: &Decisions) -> De
     let pace = pace::decide(settings, &state, &measured, &pressure, &jobs, writer_share);
 
     // History.
-    let history_bytes_max = history.limit(settings.history, &state);
+    let history_limit = history.decide(settings.history, &state);
 
     Decisions {
         job: jobs.next.or(sorting.job),
@@ -184,7 +184,7 @@ pub fn decide(settings: &Settings, mut state: State, previous: &Decisions) -> De
         purge_point: purge.point,
         is_gc_exhausted: jobs.is_gc_exhausted,
         revoked_readers: readers.revoked,
-        history_bytes_max,
+        history_limit,
         write_pace: pace.write_pace,
         interval: pace.interval,
         pressure: settings.is_automatic.then_some(pressure),

@@ -111,7 +111,7 @@ pub struct HistoryUsage {
     pub bytes: u64,
     /// The part of `bytes` that is in segments.
     pub value_bytes: u64,
-    /// The current limit; 0 while the history is off.
+    /// The current limit, without the store's shrinkage; 0 while the history is off.
     pub bytes_max: u64,
     /// The members' disks; `None` unless this member is the leader.
     pub disks: Option<ClusterDisks>,

@@ -413,7 +413,7 @@ fn leader(limit: u64, voters: usize, disks: &[(u64, u64)]) -> State {
 }
 
 fn history_limits<const N: usize>(state: &State, minutes: [u64; N]) -> [u64; N] {
-    decide_at(state, minutes).map(|decisions| decisions.history_bytes_max.unwrap() / MIB)
+    decide_at(state, minutes).map(|decisions| decisions.history_limit.unwrap().bytes_max / MIB)
 }
 
 #[test]
@@ -457,6 +457,28 @@ fn the_history_yields_at_once_only_for_a_majority() {
 }
 
 #[test]
+fn the_history_keeps_a_large_delete_unless_the_limit_is_fixed_or_the_disk_is_low() {
+    let decide_after_delete = |history, usable_mib| {
+        let mut state = leader(1024, 1, &[(LARGE, usable_mib)]);
+        state.history.bytes = 30_000 * MIB;
+        let settings = Settings {
+            history,
+            ..settings()
+        };
+        let limit = decide(&settings, state, &Decisions::default())
+            .history_limit
+            .unwrap();
+        (limit.bytes_max / MIB, limit.keeps_shrinkage)
+    };
+    assert_eq!(decide_after_delete(HistoryLimit::Relative, 4000), (1024, true));
+    assert_eq!(decide_after_delete(HistoryLimit::Relative, 976), (400, false));
+    assert_eq!(
+        decide_after_delete(HistoryLimit::Fixed(1 << 30), LARGE),
+        (1024, false)
+    );
+}
+
+#[test]
 fn the_default_limit_of_the_history_falls_an_hour_after_a_delete() {
     let start = leader(1024, 1, &[]);
     let mut previous = Decisions::default();
@@ -465,7 +487,7 @@ fn the_default_limit_of_the_history_falls_an_hour_after_a_delete() {
         state.now += Duration::from_mins(minute);
         state.data_bytes = data_gib << 30;
         previous = decide(&settings(), state, &previous);
-        previous.history_bytes_max.unwrap() >> 30
+        previous.history_limit.unwrap().bytes_max >> 30
     });
     assert_eq!(limits, [10, 10, 10, 9, 9, 1]);
     let new_leader = leader(9000, 1, &[]);

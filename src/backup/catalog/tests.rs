@@ -62,6 +62,11 @@ fn a_plan_starts_at_the_newest_snapshot_before_its_point() {
     assert_eq!(plan(files, Revision(5)), "a5");
     assert_eq!(plan(files, Revision(9)), "a5 a3-6 a6-9");
     assert_eq!(plan(files, Time(13_000)), "a10 a9-12 a12-15");
+    assert_eq!(
+        plan(files, Time(10_999)),
+        "a5 a3-6 a6-9 a9-12",
+        "a10 may have later writes"
+    );
     assert_eq!(plan(files, End), "b20 b20-25");
     assert!(plan(files, Time(4_000)).contains("all its states are newer"));
     assert!(plan(files, Time(17_000)).contains("before it is revision 15"));

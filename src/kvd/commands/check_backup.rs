@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use clap::Args;
-use nezha_backup::{BackupError, BackupFile, Catalog, IndexHash, RestorePoint, Span, Target};
+use nezha_backup::{BackupError, BackupFile, Catalog, IndexHash, Span, Target};
 use nezha_store::data_dir::DataDir;
 use nezha_store::{StoreError, export_with_hash};
 use tokio::runtime::Handle;
@@ -135,14 +135,14 @@ fn check_span(target: &Target, span: &Span<'_>, temp_dir: &Path) -> Result<u64, 
             && next_index.is_none()
             && *applied_index > snapshot.end().index
         {
-            reader.replay_log(&mut store, RestorePoint::End, *applied_index)?;
+            reader.replay_log(&mut store, u64::MAX, *applied_index)?;
             hashed_revision = store.store.reader().index().revision();
             let source = format!("the log up to revision {hashed_revision}");
             compare(span.last(), &source, state_hash(&store)?, hash)?;
             let applied = files.partition_point(|file| file.end().index <= *applied_index);
             reader = BackupReader::new(target, &files[applied..], &report);
         }
-        reader.replay_log(&mut store, RestorePoint::End, last_index)?;
+        reader.replay_log(&mut store, u64::MAX, last_index)?;
         replayed = next_index.map(|_| state_hash(&store)).transpose()?;
     }
     Ok(hashed_revision)

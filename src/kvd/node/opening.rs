@@ -295,6 +295,7 @@ pub(super) fn raft_settings(config: &Config, message_bytes_max: usize) -> RaftSe
         message_bytes_max,
         snapshot_bytes_per_second: config.snapshot_bytes_per_second,
         history_bytes_max: config.history.limit().bytes(0),
+        history_keeps_shrinkage: config.history.limit() == policy::HistoryLimit::Relative,
         is_tie_breaker: config.tie_breaker,
         ..RaftSettings::default()
     }

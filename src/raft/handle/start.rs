@@ -130,7 +130,7 @@ impl RaftHandle {
             // From now on, the peer service handles the Raft messages of the other members.
             peers.attach(running).map_err(StartError::Twice)?;
 
-            let clock = Arc::new(LogClock::new(settings.history_bytes_max));
+            let clock = Arc::new(LogClock::new(settings));
             let snapshot_pins = store.snapshot_pins().clone();
             let log_retention = LogRetention::new(
                 &monitor,

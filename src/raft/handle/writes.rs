@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use nezha_api::peer::FenceResponse;
 use nezha_api::v1::WriteId;
+use nezha_store::index::feature_level;
 use nezha_store::txn::Refusal;
 use nezha_store::{ApplyResult, StoreReader, command};
 use nezha_vlog::Command;
@@ -18,7 +19,7 @@ use openraft::raft::ClientWriteResult;
 use tokio::sync::oneshot;
 
 use super::status::RaftMonitor;
-use crate::clock::LogClock;
+use crate::clock::{LogClock, Stamp};
 use crate::network::NetworkFactory;
 use crate::network::fences::Fences;
 use crate::state_machine::Raft;
@@ -62,7 +63,7 @@ impl RaftWriter {
     /// log entry.
     pub async fn propose(
         &self,
-        command: Command,
+        mut command: Command,
         id: Option<WriteId>,
         done: impl FnOnce(Result<ApplyResult, WriteError>) + Send + 'static,
     ) {
@@ -74,21 +75,31 @@ impl RaftWriter {
         if needed > self.recent_writes.feature_level() && needed > self.store.index().state().feature_level {
             return done(Ok(Err(Refusal::FeatureLevel(needed))));
         }
-        if self.clock.is_due(&self.store) {
+        let stamp = Stamp {
+            clock_ms: self.store.executor().clock_ms(),
+            leader: id.map(|id| LeaderId {
+                term: id.term,
+                node_id: id.leader_id,
+            }),
+        };
+        if self.clock.is_due(stamp.clock_ms) {
             // Boxed, so that the future of other writes stays small.
             Box::pin(self.clock.propose(&self.raft, &self.store)).await;
         }
+        let needs_stamp = self.feature_level() >= feature_level::V0_6 && *self.clock.queued.lock() != stamp;
+        if needs_stamp {
+            command = command::stamp(command, stamp.clock_ms);
+        }
         let mut write = self.raft.write(command);
+        if let Some(leader) = stamp.leader {
+            write = write.with_leader(leader);
+        }
         let mut _admitted = None;
         if let Some(id) = id {
             _admitted = self.fences.admit(&id).await;
             if _admitted.is_none() {
                 return done(Err(WriteError::Fenced));
             }
-            write = write.with_leader(LeaderId {
-                term: id.term,
-                node_id: id.leader_id,
-            });
         }
         #[cfg(feature = "testing")]
         let store = self.store.clone();
@@ -99,6 +110,9 @@ impl RaftWriter {
         });
         // If Raft has stopped, it drops the responder, which then calls `done`.
         let _ = write.responder(responder).await;
+        if needs_stamp {
+            *self.clock.queued.lock() = stamp;
+        }
     }
 
     /// Proposes a write without an id, and waits until it is applied on this member.

@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use nezha_api::log::SetHistoryLimit;
 
 use super::batch::Batch;
-use crate::history::{HistoryReader, HistoryWriter, PastChange};
-use crate::index::{Bucket, HistoryWrites, IndexError, PackedList};
+use crate::history::{HistoryReader, HistoryWriter, PastChange, undo_bytes};
+use crate::index::{Bucket, HistoryWrites, IndexEntry, IndexError, PackedList};
 use crate::system::alarm;
 use crate::txn::{CommandError, Refusal, check_revision};
 
@@ -34,7 +34,10 @@ impl Batch<'_> {
             return;
         }
         let mut bytes = 0;
+        let mut shrunk_bytes = 0;
         for (change, position) in changes.drain().zip(0..) {
+            let size = |entry: Option<&IndexEntry>| entry.map_or(0, |entry| undo_bytes(&change.key, entry));
+            shrunk_bytes += size(change.old.as_ref()).cast_signed() - size(change.new.as_ref()).cast_signed();
             let change = PastChange {
                 revision: change.revision,
                 key: change.key,
@@ -46,12 +49,12 @@ impl Batch<'_> {
             bytes += change.bytes();
             self.past_changes.push(change);
         }
+        history.add_shrinkage(shrunk_bytes);
+        let limit = history.limit_bytes();
         // A bucket with compacted revisions must not grow, or it could never be dropped. A bucket above the
         // limit would be dropped with a revision that fits.
         let is_complete = |last: &Bucket| {
-            last.bytes >= history.bytes_max / BUCKETS
-                || last.first < history.compacted
-                || last.bytes + bytes > history.bytes_max
+            last.bytes >= limit / BUCKETS || last.first < history.compacted || last.bytes + bytes > limit
         };
         if history.buckets.last().is_none_or(is_complete) {
             history.buckets.push(Bucket {
@@ -64,7 +67,7 @@ impl Batch<'_> {
         for change in self.past_changes.drain_sorted() {
             self.history.push(bucket.first, change);
         }
-        self.shrink_history(self.state.history.bytes_max);
+        self.shrink_history(limit);
     }
 
     /// Panics unless the history is within its limit, and starts early enough for a read at the compacted
@@ -73,7 +76,7 @@ impl Batch<'_> {
         let history = &self.state.history;
         let revision = self.state.revision;
         assert!(
-            history.bytes() <= history.bytes_max,
+            history.bytes() <= history.limit_bytes(),
             "I14: the history exceeds its limit: {history:?}"
         );
         let oldest = self.state.compacted().max(1);
@@ -98,17 +101,25 @@ impl Batch<'_> {
             history.start_ms = history.time_ms;
         }
         history.bytes_max = limit.bytes_max;
+        history.keeps_shrinkage = limit.keeps_shrinkage && history.is_on();
+        if !history.keeps_shrinkage {
+            history.shrinkage.clear();
+        }
+        if limit.ages_shrinkage {
+            history.age_shrinkage();
+        }
+        let limit_bytes = history.limit_bytes();
         if history.is_on()
             && history
                 .buckets
                 .last()
-                .is_some_and(|last| last.bytes > limit.bytes_max)
+                .is_some_and(|last| last.bytes > limit_bytes)
             && self.is_cheap_to_split(revision)?
         {
             // The current revision alone may fit.
             self.compact_to(revision, true)?;
         }
-        self.shrink_history(limit.bytes_max);
+        self.shrink_history(limit_bytes);
         Ok(())
     }
 

@@ -24,7 +24,7 @@ use nezha_api::v1::ImportStep;
 use nezha_vlog::{Command, Entry, Payload, RecordRef};
 use parking_lot::MutexGuard;
 
-use super::command::{self, DecodedCommand};
+use super::command::{self, Author, DecodedCommand};
 use super::index::{Index, IndexError, MemoryOnly, PackedList, feature_level};
 use super::system::auth::{self, Auth, Caller};
 use super::system::{Alarms, Backups, ImportState, alarm, backup, lease};
@@ -342,15 +342,20 @@ fn apply_entry(
         batch.state.membership_log_id = Some(entry.log_id);
         batch.state.membership = bytes.clone();
     }
-    let Some((caller, request)) = command else {
+    let Some((header, request)) = command else {
         return Ok(TxnResult::default());
     };
+    // Even a refused command sets the time, because the commands of the same millisecond have no stamp.
+    if header.time_ms > 0 {
+        batch.state.history.stamp(header.time_ms, batch.next_revision);
+    }
+    let caller = Author::from(header).caller;
     let mut required = Vec::new();
     if auth.is_enabled() {
         required = auth::required_permissions(request, records(entry));
-        auth.check(*caller, &required, Some(&mut batch.system))?;
+        auth.check(caller, &required, Some(&mut batch.system))?;
     }
-    if batch.is_importing && conflicts_with_import(*caller, request) {
+    if batch.is_importing && conflicts_with_import(caller, request) {
         return Err(Refusal::Importing.into());
     }
     match &**request {
@@ -361,7 +366,7 @@ fn apply_entry(
                 responds: (context.responds)(entry.log_id.index),
             };
             let result = applier.apply(txn)?;
-            auth.record_writer(*caller, &required, &mut batch.system)?;
+            auth.record_writer(caller, &required, &mut batch.system)?;
             return Ok(result);
         }
         Request::LeaseGrant(grant) => {

@@ -33,6 +33,12 @@ const SHORTCUT_INTERVAL: u64 = 32;
 /// value record.
 const OVERHEAD_BYTES: u64 = 48;
 
+/// Returns the bytes that deleting a key and putting it back add to the history: the value record, two
+/// changes and a shortcut. Shrinkage is measured in these bytes, so that it covers small keys too.
+pub(crate) fn undo_bytes(key: &[u8], entry: &IndexEntry) -> u64 {
+    3 * (OVERHEAD_BYTES + key.len() as u64) + entry.record_len(key)
+}
+
 /// A put or a delete in the history. The history is sorted by revision, key and position.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PastChange {
@@ -42,7 +48,7 @@ pub struct PastChange {
     pub key: Bytes,
     /// Position among the changes of its revision, in the order of the operations.
     pub position: u32,
-    /// Time on the clock of the leader, in milliseconds since 1970. It may be up to a second early.
+    /// Time on the clock of the leader, in milliseconds since 1970. See [`HistoryReader::time_of`].
     pub time_ms: u64,
     /// Whether the change has deleted the key.
     pub is_delete: bool,

@@ -159,8 +159,8 @@ impl<'a> HistoryReader<'a> {
         Ok(changes)
     }
 
-    /// Returns the time of `revision`, as in [`PastChange`] but corrected for wrong clocks; `None` if the
-    /// history does not have its changes.
+    /// Returns the time of `revision`, as in [`PastChange`] but corrected for wrong and early times; `None`
+    /// if the history does not have its changes.
     pub fn time_of(&self, revision: u64) -> Result<Option<u64>, IndexError> {
         let first = self.changes(revision..revision + 1).next().transpose()?;
         Ok(first.map(|change| self.state.corrected_ms(revision, change.time_ms)))

@@ -5,6 +5,7 @@
 mod bump;
 mod counterexamples;
 mod import;
+mod shrinkage;
 mod trim;
 
 use std::collections::BTreeMap;
@@ -66,6 +67,7 @@ impl HistoryStore {
         fixture.node.request(Request::SetHistoryLimit(SetHistoryLimit {
             bytes_max,
             clock_ms: 1000,
+            ..SetHistoryLimit::default()
         }));
         fixture
     }
@@ -204,7 +206,7 @@ pub(crate) fn assert_exact_live_bytes(super_version: &SuperVersion) {
         (index.live_bytes(), index.history_value_bytes(), history.bytes()),
         (live, by_bucket, total)
     );
-    assert!(total <= history.bytes_max, "{history:?}");
+    assert!(total <= history.limit_bytes(), "{history:?}");
 }
 
 /// Returns a short key of the bytes that need care in the order of shortcuts.
@@ -509,6 +511,7 @@ fn the_history_keeps_the_current_revision_if_it_fits_the_limit() {
     store.node.request(Request::SetHistoryLimit(SetHistoryLimit {
         bytes_max: 1 << 10,
         clock_ms: 1000,
+        ..SetHistoryLimit::default()
     }));
     store.node.apply();
     assert_exact_live_bytes(&store.node.store.reader().super_version());

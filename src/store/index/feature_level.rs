@@ -75,6 +75,7 @@ pub fn needed_by(request: &Request) -> u32 {
         Request::Alarm(_) if has_next_level() => supported(),
         request if token_key(request).is_some_and(|key| key.is_private) => V0_3,
         Request::Backup(progress) if progress.oldest_restorable_ms > 0 => V0_3,
+        Request::SetHistoryLimit(limit) if limit.keeps_shrinkage || limit.ages_shrinkage => V0_6,
         Request::Txn(_)
         | Request::LeaseGrant(_)
         | Request::LeaseRevoke(_)

@@ -5,6 +5,8 @@
 //! clock, and so assume that the earlier times were ahead, unless the clock later jumps back to them.
 //! [`HistoryState::corrected_ms`] moves each wrong time to the nearest right one, so that times ascend again.
 
+use nezha_api::CLOCK_INTERVAL_MS;
+
 use super::HistoryState;
 
 /// The time ignores a clock that is up to this much behind it, such as that of a new leader.
@@ -63,13 +65,34 @@ impl HistoryState {
         }
     }
 
+    /// Like [`HistoryState::set_clock`] for the stamp of a command. It never goes back, because commands may
+    /// overtake each other on their way into the log.
+    pub fn stamp(&mut self, time_ms: u64, revision: u64) {
+        self.set_clock(time_ms.max(self.time_ms), revision);
+        if self.exact_from == 0 {
+            self.exact_from = revision;
+            self.exact_from_ms = self.time_ms;
+        }
+    }
+
     /// Returns the time to which the clock last went back; 0 if it never has.
     pub fn last_step_ms(&self) -> u64 {
         self.clock_steps.last().map_or(0, |step| step.after_ms)
     }
 
-    /// Returns the time of a change of `revision` that was stored with `time_ms`.
+    /// Returns the time of a change of `revision` that was stored with `time_ms`. A time before the first
+    /// stamp may be early, so it counts as the latest one at which the change can have been sent.
     pub fn corrected_ms(&self, revision: u64, time_ms: u64) -> u64 {
+        let time_ms = self.without_steps(revision, time_ms);
+        let latest_ms = time_ms.saturating_add(CLOCK_INTERVAL_MS);
+        match self.exact_from {
+            0 => latest_ms,
+            first if revision < first => latest_ms.min(self.without_steps(first, self.exact_from_ms)),
+            _ => time_ms,
+        }
+    }
+
+    fn without_steps(&self, revision: u64, time_ms: u64) -> u64 {
         self.clock_steps.iter().fold(time_ms, |time_ms, step| {
             match (step.is_reverted, revision < step.revision) {
                 (false, true) => time_ms.min(step.after_ms),
@@ -101,8 +124,9 @@ mod tests {
     /// `idle`.
     fn corrected(seconds: &[u64], idle: std::ops::Range<u64>) -> Vec<u64> {
         let mut clock = HistoryState::default();
+        clock.stamp(0, 1);
         let mut stored = Vec::new();
-        for (revision, second) in (0..).zip(seconds) {
+        for (revision, second) in (1..).zip(seconds) {
             clock.set_clock(second * 1000, revision);
             stored.push((revision, clock.time_ms));
             for second in idle.clone().filter(|_| *second == idle.start) {
@@ -133,6 +157,18 @@ mod tests {
             corrected(&[500, 601, 502, 700, 1, 710], 502..700),
             [500, 502, 502, 700, 700, 710]
         );
+    }
+
+    #[test]
+    fn a_time_before_the_first_stamp_counts_as_a_second_later() {
+        let mut clock = HistoryState::default();
+        clock.set_clock(7000, 3);
+        assert_eq!(clock.corrected_ms(3, 7000), 8000);
+        clock.stamp(7300, 4);
+        let times = [(2, 5000), (3, 7000), (4, 7300)].map(|(revision, ms)| clock.corrected_ms(revision, ms));
+        assert_eq!(times, [6000, 7300, 7300]);
+        clock.stamp(2000, 5);
+        assert_eq!((clock.time_ms, clock.last_step_ms()), (7300, 0), "a late command");
     }
 
     #[test]

@@ -8,12 +8,13 @@ use bytes::Bytes;
 use nezha_vlog::SegmentId;
 
 use super::history_clock::ClockStep;
+use super::history_shrinkage::ShrinkageWindow;
 use super::packed_list::PackedList;
 
 /// Replicated state of the history. The index and snapshots contain it as a protobuf message.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct HistoryState {
-    /// Limit on [`HistoryState::bytes`]; 0: the history is off.
+    /// Limit that the leader has set; 0: the history is off. See [`HistoryState::limit_bytes`].
     #[prost(uint64, tag = "1")]
     pub bytes_max: u64,
     /// Oldest revision that can be read while the history is on; 0 if no revision was ever compacted.
@@ -37,6 +38,18 @@ pub struct HistoryState {
     /// First key at `trim_from` that is not trimmed yet.
     #[prost(bytes = "vec", tag = "8")]
     pub trim_key: Vec<u8>,
+    /// First revision whose time is exact; 0 until the log has a stamp.
+    #[prost(uint64, tag = "9")]
+    pub exact_from: u64,
+    /// `time_ms` after the first stamp.
+    #[prost(uint64, tag = "10")]
+    pub exact_from_ms: u64,
+    /// Whether the limit includes [`HistoryState::shrinkage_bytes`].
+    #[prost(bool, tag = "11")]
+    pub keeps_shrinkage: bool,
+    /// Oldest first; empty if the store has not shrunk.
+    #[prost(message, repeated, tag = "12")]
+    pub shrinkage: Vec<ShrinkageWindow>,
 }
 
 /// The changes of consecutive revisions, which are dropped together.
@@ -54,6 +67,11 @@ impl HistoryState {
     /// Whether apply records changes.
     pub fn is_on(&self) -> bool {
         self.bytes_max > 0
+    }
+
+    /// Returns the limit on [`HistoryState::bytes`].
+    pub fn limit_bytes(&self) -> u64 {
+        self.bytes_max.saturating_add(self.shrinkage_bytes())
     }
 
     /// Returns the size of all buckets.

@@ -13,6 +13,7 @@ mod engine;
 pub mod feature_level;
 mod format;
 mod history_clock;
+mod history_shrinkage;
 mod history_state;
 mod live_bytes;
 mod map;
@@ -38,6 +39,7 @@ pub use engine::{Engine, MapEngine, RocksEngine};
 pub(super) use format::encode_varint;
 pub use format::{decode_entry, put_entry};
 pub(crate) use format::{pack_entry, unpack_entry};
+pub use history_shrinkage::SHRINKAGE_INTERVAL;
 pub use history_state::{Bucket, BucketSegment, HistoryState, HistoryWrites};
 pub use map::MapIndex;
 pub(crate) use nonblocking::MemoryOnly;
@@ -347,7 +349,7 @@ impl ScanRange {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ScanItem {
     /// The first item: the state at which the scan reads.
-    Applied(AppliedState),
+    Applied(Box<AppliedState>),
     /// A live key.
     Row {
         /// The key as clients see it, without the prefix of the engine.
@@ -614,7 +616,7 @@ pub trait Index: Send + Sync {
         visit: &mut dyn FnMut(ScanItem) -> ControlFlow<()>,
     ) -> Result<(), IndexError> {
         let view = self.view()?;
-        if visit(ScanItem::Applied(view.state().clone())).is_break() {
+        if visit(ScanItem::Applied(Box::new(view.state().clone()))).is_break() {
             return Ok(());
         }
         view.scan(range, &mut |key, entry| visit(ScanItem::Row { key, entry }))

@@ -134,7 +134,7 @@ fn content(index: &dyn Index) -> Content {
     index
         .scan(&ScanRange::all(), &mut |item| {
             match item {
-                ScanItem::Applied(applied) => assert!(state.replace(applied).is_none() && rows.is_empty()),
+                ScanItem::Applied(applied) => assert!(state.replace(*applied).is_none() && rows.is_empty()),
                 ScanItem::Row { key, entry } => rows.push((key, entry)),
             }
             ControlFlow::Continue(())
@@ -439,7 +439,7 @@ fn scan_is_consistent_during_writes() {
     rocks
         .scan(&ScanRange::all(), &mut |item| {
             match item {
-                ScanItem::Applied(state) => assert_eq!(state, before.state),
+                ScanItem::Applied(state) => assert_eq!(*state, before.state),
                 ScanItem::Row { key, entry } => rows.push((key, entry)),
             }
             run(&rocks, &log.metas(10));

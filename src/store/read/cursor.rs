@@ -361,6 +361,7 @@ mod tests {
         fixture.request(Request::SetHistoryLimit(SetHistoryLimit {
             bytes_max: 1 << 30,
             clock_ms: 1,
+            ..SetHistoryLimit::default()
         }));
         let keys = Vec::from_iter((0..2 * BATCH_KEYS_MAX + 1).map(|n| format!("{n:020}")));
         for key in &keys {

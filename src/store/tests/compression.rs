@@ -39,6 +39,7 @@ fn filled(fs: &CrashFs, codec: Option<Codec>) -> Fixture {
     node.request(Request::SetHistoryLimit(SetHistoryLimit {
         bytes_max: 1 << 30,
         clock_ms: 1,
+        ..SetHistoryLimit::default()
     }));
     for number in 0..205 {
         let put = Command::put((number % 10).to_string().as_bytes(), &value(number));

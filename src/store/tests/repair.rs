@@ -85,7 +85,11 @@ fn filled(fs: &CrashFs, engine: impl Engine + 'static) -> Fixture {
     let clock_ms = 1;
     request(
         &mut node,
-        Request::SetHistoryLimit(SetHistoryLimit { bytes_max, clock_ms }),
+        Request::SetHistoryLimit(SetHistoryLimit {
+            bytes_max,
+            clock_ms,
+            ..SetHistoryLimit::default()
+        }),
     );
     for n in 0..150 {
         node.put(&[if n < 20 { n } else { n % 10 }], &[n; 200]);

@@ -30,8 +30,7 @@ fn reads_at_a_time_are_right_before_and_after_a_wrong_clock() {
     let mut write = |value: String| {
         ok(&["put", "k", &value]);
         written.push((format_now(), value));
-        // The time of the next write may be a second early.
-        std::thread::sleep(Duration::from_millis(1100));
+        std::thread::sleep(Duration::from_millis(1));
     };
     write("first".into());
     for (offset, words) in [(ERROR, "ahead of the others"), (-ERROR, "behind the others")] {
@@ -58,6 +57,27 @@ fn reads_at_a_time_are_right_before_and_after_a_wrong_clock() {
         assert_eq!(ok(&["get", "k", "--at", &time]), value);
     }
     assert_eq!(block_on(history(&cluster.nodes[0])).oldest_revision, 1);
+}
+
+#[test]
+fn reads_at_a_time_are_exact_across_leader_changes() {
+    let cluster = Cluster::new(3).steady().start_and_serve();
+    let mut written = Vec::new();
+    block_on(async {
+        for leader in 0..3 {
+            cluster.transfer_leader(leader, leader).await;
+            let conn = cluster.nodes[leader].conn();
+            for number in 0..3 {
+                let value = format!("{leader}.{number}");
+                conn.put("k", value.clone()).await.unwrap();
+                written.push((format_now(), value));
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        }
+    });
+    for (time, value) in written {
+        assert_eq!(kvctl(&cluster.nodes[0], &["get", "k", "--at", &time], 0), value);
+    }
 }
 
 fn format_now() -> String {

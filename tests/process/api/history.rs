@@ -44,7 +44,6 @@ fn kvctl_finds_a_value_after_a_mistake() {
     ok(&["put", "k", "first"]);
     assert_eq!(ok(&["get", "k", "--revision=2"]), "initial");
     ok(&["put", "k", "good"]);
-    std::thread::sleep(Duration::from_millis(1100));
     ok(&["put", "k", "mistake"]);
     ok(&["del", "k"]);
 
@@ -225,5 +224,21 @@ fn options_shorten_and_end_the_history() {
             })
             .await;
         }
+    });
+}
+
+#[test]
+fn the_default_limit_grows_by_what_a_delete_removes() {
+    let cluster = Cluster::serving(1);
+    let node = &cluster.nodes[0];
+    block_on(async {
+        node.conn()
+            .put("k", random::value_of(1, b"k", 100_000))
+            .await
+            .unwrap();
+        let before = history(node).await.bytes_max;
+        node.conn().delete("k").await.unwrap();
+        let growth = history(node).await.bytes_max - before;
+        assert!((100_000..101_000).contains(&growth), "{growth}");
     });
 }

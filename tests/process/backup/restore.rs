@@ -1,10 +1,10 @@
 //! Goal: a restore gives all members the requested state, cancels old watches, and never overwrites data.
 //! Method: compares restored clusters with their source, or with the known content of the golden files.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use nezha_jepsen::cluster::programs::{kvd, run};
-use nezha_jepsen::cluster::{Cluster, Node, block_on, eventually, retry};
+use nezha_jepsen::cluster::{Cluster, Node, block_on, retry};
 use serde_json::json;
 
 use super::golden::{ROUNDS, assert_round, copy_golden, revision_after};
@@ -27,11 +27,10 @@ fn three_members_restore_to_the_end_to_a_revision_and_to_a_time() {
         put(node, "overwritten").await;
         let at_time = assert_same_on_every_node(&source).await;
         let time = SystemTime::now();
-        wait_clock_after(node, time).await;
+        tokio::time::sleep(Duration::from_millis(1)).await;
         node.conn().delete("deleted").await.unwrap();
         let last = put(node, "overwritten").await;
-        let mut at_end = assert_same_on_every_node(&source).await;
-        at_end.retain(|row| row.key != "tick");
+        let at_end = assert_same_on_every_node(&source).await;
         target.wait_revision(&backup, last);
         terminate(backup);
         let old_id = source.status(0).await.header.unwrap().cluster_id;
@@ -44,8 +43,7 @@ fn three_members_restore_to_the_end_to_a_revision_and_to_a_time() {
             (&["--restore-at", &time], at_time),
         ] {
             let mut restored = target.restore(3, options).await;
-            let mut rows = assert_same_on_every_node(&restored).await;
-            rows.retain(|row| row.key != "tick");
+            let rows = assert_same_on_every_node(&restored).await;
             assert_eq!(rows, expected, "{options:?}");
             assert_ne!(restored.status(2).await.header.unwrap().cluster_id, old_id);
             if options.is_empty() {
@@ -65,20 +63,6 @@ fn three_members_restore_to_the_end_to_a_revision_and_to_a_time() {
             assert!(log.contains("lacks the requested state"), "{log}");
         }
     });
-}
-
-/// Writes the key `tick` until the log states a time after `time`.
-async fn wait_clock_after(node: &Node, time: SystemTime) {
-    let request = json!({"time_ms": time.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_millis() as u64});
-    let session = Session::anonymous(node);
-    eventually("a later time in the log", TIMEOUT, || async {
-        let written = put(node, "tick").await;
-        let response = session.ok("HistoryService/RevisionAt", &request).await;
-        (number(&response["revision"]) < written)
-            .then_some(())
-            .ok_or(response.to_string())
-    })
-    .await;
 }
 
 /// Returns whether a watch that resumes after the revision `seen` is canceled as compacted.

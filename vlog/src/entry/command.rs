@@ -1,9 +1,11 @@
 //! Commands, the log entries that change the state machine. The `format` module describes their layout.
 
+mod body;
+
 use std::fmt;
 use std::ops::Range;
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, Bytes};
 use crc32fast::Hasher;
 
 use crate::copy::append;
@@ -12,6 +14,7 @@ use crate::entry::record::{self, RawRecord, Record, RecordHeader};
 use crate::error::{DecodeError, Error};
 use crate::format::{BODY_LEN_MAX, COMMAND_HEADER_LEN, FRAME_HEADER_LEN, RECORD_HEADER_LEN};
 use crate::ids::{SegmentId, ValueRef};
+use body::Body;
 
 /// A state machine change: a put or delete of one key, or a request together with the values that it may
 /// write. The request is opaque to the log.
@@ -23,7 +26,7 @@ pub enum Command {
     /// Proposed, but not yet assigned a log index. The values have already been copied and checksummed, so
     /// that [`Command::seal`] is cheap on Raft's thread.
     #[non_exhaustive]
-    Unsealed(Vec<u8>),
+    Unsealed(Body),
     /// The final encoding, as stored in the log and sent to other members. Clones share the bytes.
     #[non_exhaustive]
     Sealed(Bytes),
@@ -62,9 +65,9 @@ impl Command {
             .iter()
             .map(|(key, value)| record::record_len(key.len(), value.map_or(0, <[u8]>::len)))
             .sum();
-        let mut body = start_body(request, records.len(), records_len as usize);
+        let mut body = Body::new(request, records.len(), records_len as usize);
         for (key, value) in records {
-            record::put_unsealed(&mut body, key, *value, None);
+            record::put_unsealed(&mut body.buffer, key, *value, None);
         }
         Command::Unsealed(body)
     }
@@ -85,13 +88,13 @@ impl Command {
         }
         let saved = compressed.iter().flatten();
         let saved = saved.map(|(stored, compression)| compression.original_len as usize - stored.len());
-        let mut body = start_body(request, compressed.len(), records.len() - saved.sum::<usize>());
+        let mut body = Body::new(request, compressed.len(), records.len() - saved.sum::<usize>());
         for (record, compressed) in RawRecord::all(records).zip(compressed) {
             match compressed {
                 Some((stored, compression)) => {
-                    record::put_unsealed(&mut body, record.key(), Some(&stored), Some(compression));
+                    record::put_unsealed(&mut body.buffer, record.key(), Some(&stored), Some(compression));
                 }
-                None => append(&mut body, record.bytes),
+                None => append(&mut body.buffer, record.bytes),
             }
         }
         Command::Unsealed(body)
@@ -123,9 +126,20 @@ impl Command {
     /// Neither request may be empty.
     pub fn with_other_request(&self, request: &[u8]) -> Command {
         let records = split(self.as_bytes()).1;
-        let mut body = start_body(request, self.record_count().into(), records.len());
-        append(&mut body, records);
-        Command::Sealed(body.into())
+        let mut body = Body::new(request, self.record_count().into(), records.len());
+        append(&mut body.buffer, records);
+        Command::Sealed(body.freeze())
+    }
+
+    /// Replaces the request of an unsealed command that is not a plain delete, without copying its values.
+    ///
+    /// Panics if `request` is empty, or more than 16 bytes longer than the original one.
+    pub fn replace_request(&mut self, request: &[u8]) {
+        assert!(!request.is_empty(), "the request of a command is empty");
+        let Command::Unsealed(body) = self else {
+            panic!("expected an unsealed command, got {self}")
+        };
+        body.replace_request(request);
     }
 
     /// Stamps each value record with `log_index` and completes its checksum, without copying. A command that
@@ -134,12 +148,11 @@ impl Command {
         let Command::Unsealed(mut body) = self else {
             return self;
         };
-        let request_len = split(&body).0.len();
-        let (_, mut records) = body.split_at_mut(COMMAND_HEADER_LEN as usize + request_len);
+        let mut records = body.records_mut();
         while !records.is_empty() {
             records = record::seal(records, log_index);
         }
-        Command::Sealed(body.into())
+        Command::Sealed(body.freeze())
     }
 
     /// Decodes a sealed command received from another node.
@@ -265,15 +278,6 @@ fn split(mut body: &[u8]) -> (&[u8], &[u8]) {
     let _count = body.get_u16_le();
     let request_len = body.get_u32_le();
     body.split_at(request_len as usize)
-}
-
-/// Returns the start of a command, with space for `count` records that take `records_len` bytes together.
-fn start_body(request: &[u8], count: usize, records_len: usize) -> Vec<u8> {
-    let mut body = Vec::with_capacity(COMMAND_HEADER_LEN as usize + request.len() + records_len);
-    body.put_u16_le(u16::try_from(count).expect("a command has at most 65,535 records"));
-    body.put_u32_le(u32::try_from(request.len()).expect("a request is below 4 GiB"));
-    body.put_slice(request);
-    body
 }
 
 /// A value record as apply sees it: the key, and a pointer to the value in the log.

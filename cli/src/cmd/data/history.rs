@@ -16,8 +16,8 @@ Examples:
   kvctl get greeting --revision 42
 
 Lists the puts and deletes of a key that are still in the history, newest first. Use --revision or --at to
-start further back. Times are in UTC, come from the leader's clock, and may be up to a second early; a put
-that predates the history shows no time. Exits with 1 if there is nothing to list.
+start further back. Times are in UTC and come from the leader's clock; a put that predates the history shows
+no time. Exits with 1 if there is nothing to list.
 JSON keys of each change: revision, time, deleted, version, value_bytes, lease; null if unknown or absent.";
 
 /// Arguments of `kvctl history`.

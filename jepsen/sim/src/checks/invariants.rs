@@ -304,7 +304,7 @@ impl Invariants {
         let applied = state.applied.map_or(0, |id| id.index);
         let found = (state.compacted(), state.history.bytes());
         let first = *self.histories.entry(applied).or_insert(found);
-        violations.unless(found == first && found.1 <= state.history.bytes_max, || {
+        violations.unless(found == first && found.1 <= state.history.limit_bytes(), || {
             format!(
                 "I14: {:?} at applied index {applied}; another member had {first:?}",
                 state.history

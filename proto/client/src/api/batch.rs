@@ -197,8 +197,8 @@ impl Client {
 
     /// Deletes all keys that start with `prefix` atomically, and returns their number.
     ///
-    /// If their values exceed the history's size limit, the delete cannot be undone, and it drops the history
-    /// of all other keys too.
+    /// If kvd has `--history-bytes-max` or is low on disk space, a delete that exceeds the history's size
+    /// limit is final, and drops the history of all other keys too.
     ///
     /// # Errors
     ///

@@ -202,7 +202,7 @@ fn check_index(
     let scanned = stopped.index.scan(&ScanRange::all(), &mut |item| {
         let (key, entry) = match item {
             ScanItem::Applied(applied) => {
-                state = applied;
+                state = *applied;
                 return ControlFlow::Continue(());
             }
             ScanItem::Row { key, entry } => (key, entry),

@@ -101,7 +101,7 @@ fn print_history(view: &dyn IndexView, printer: &mut Printer<'_>) -> Result<(), 
         printer.line(&Line::History {
             oldest_revision: history.compacted.max(1),
             bytes: history.bytes(),
-            bytes_max: history.bytes_max,
+            bytes_max: history.limit_bytes(),
         });
     }
     for change in HistoryReader::new(view).changes(0..u64::MAX) {

@@ -9,7 +9,9 @@ use std::time::Duration;
 use nezha_api::log::SetHistoryLimit;
 use nezha_api::log::request::Request;
 use nezha_config::HistoryConfig;
+use nezha_gc::policy::{HistoryDecision, HistoryLimit};
 use nezha_raft::{PeerQueries, RaftHandle, RaftMonitor, RaftWriter, ServerState, WriteError};
+use nezha_store::index::{HistoryState, SHRINKAGE_INTERVAL, feature_level};
 use nezha_store::{StoreReader, command};
 use nezha_support::panics::Mutex;
 use tokio::time::Instant;
@@ -63,45 +65,34 @@ impl Compactor {
     /// Checks the history once per second. Runs until the runtime ends.
     pub(crate) async fn run(self: Arc<Self>) {
         let mut schedule = Schedule::new(self.config.retention, Instant::now());
+        let mut aged_at = Instant::now();
         loop {
             tokio::time::sleep(INTERVAL).await;
             // Followers follow the schedule too, so that elections do not postpone compactions.
             let expired = schedule.next(Instant::now(), self.store.index().revision());
             if self.raft.metrics().role == ServerState::Leader {
                 // After a failure, this leader or the next one tries again.
-                let _ = self.check(expired).await;
+                let _ = self.check(expired, &mut aged_at).await;
             } else {
                 self.gc.set_cluster_disks(None);
+                // A new leader waits a whole interval, so that shrinkage never ages too fast.
+                aged_at = Instant::now();
             }
         }
     }
 
     /// Updates limit and time of the history, and compacts it at the revision `expired` unless this is done.
-    async fn check(&self, expired: Option<u64>) -> Result<(), WriteError> {
-        if self.config.limit().bytes(0) == 0 && !self.store.index().state().history.is_on() {
-            return Ok(());
-        }
-        self.gc
-            .set_cluster_disks(Some(self.peer_queries.cluster_disks().await));
-        let decided = self.gc.history_bytes_max().await;
-        let state = self.store.index().state();
-        let bytes_max = decided.unwrap_or(state.history.bytes_max);
+    async fn check(&self, expired: Option<u64>, aged_at: &mut Instant) -> Result<(), WriteError> {
+        let history = self.store.index().state().history;
         let clock_ms = self.store.executor().clock_ms();
-        if bytes_max != state.history.bytes_max {
-            self.write(Request::SetHistoryLimit(SetHistoryLimit { bytes_max, clock_ms }))
-                .await?;
-            tracing::info!(bytes_max, "limit of the history changed");
-            if bytes_max
-                < state
-                    .history
-                    .bytes()
-                    .min(self.config.limit().bytes(state.live_bytes))
-            {
-                *self.shortened_at.lock() = Some(Instant::now());
-            }
-        } else if state.history.needs_clock(clock_ms) {
+        // Backups use the time even while the history is off.
+        if history.needs_clock(clock_ms) {
             self.write(Request::ClockMs(clock_ms)).await?;
         }
+        if self.config.limit().bytes(0) == 0 && !history.is_on() {
+            return Ok(());
+        }
+        self.update_limit(aged_at).await?;
         if self.store.system().alarms().check(false).is_err() {
             return Ok(());
         }
@@ -109,7 +100,7 @@ impl Compactor {
             self.drop_changes(lost).await?;
         }
         let revision = expired.unwrap_or(0);
-        if revision > state.compacted().max(1) {
+        if revision > self.store.index().state().compacted().max(1) {
             tracing::debug!(revision, "compacting the history");
             // Apply refuses the entry if a client has compacted more in the meantime.
             self.write(Request::Compact(revision.cast_signed())).await?;
@@ -117,6 +108,34 @@ impl Compactor {
         let started = Instant::now();
         while self.store.index().state().history.trim_from > 0 && started.elapsed() < INTERVAL {
             self.write(Request::TrimHistory(TRIMMED_CHANGES)).await?;
+        }
+        Ok(())
+    }
+
+    /// Proposes the limit if it has changed, or if the shrinkage was last aged an interval ago.
+    async fn update_limit(&self, aged_at: &mut Instant) -> Result<(), WriteError> {
+        self.gc
+            .set_cluster_disks(Some(self.peer_queries.cluster_disks().await));
+        let decided = self.gc.history_limit().await;
+        let state = self.store.index().state();
+        let current = limit_of(&state.history);
+        let mut limit = decided.unwrap_or(current);
+        limit.keeps_shrinkage &= state.feature_level >= feature_level::V0_6;
+        let ages_shrinkage = state.history.shrinkage_bytes() > 0 && aged_at.elapsed() >= SHRINKAGE_INTERVAL;
+        if ages_shrinkage {
+            *aged_at = Instant::now();
+        }
+        if limit != current || ages_shrinkage {
+            self.set_limit(limit, ages_shrinkage).await?;
+        }
+        if limit != current {
+            tracing::info!(bytes_max = limit.bytes_max, "limit of the history changed");
+            let configured = self.config.limit();
+            let is_for_space = limit.bytes_max < configured.bytes(state.live_bytes)
+                || configured == HistoryLimit::Relative && current.keeps_shrinkage;
+            if is_for_space && !limit.keeps_shrinkage && limit.bytes_max < state.history.bytes() {
+                *self.shortened_at.lock() = Some(Instant::now());
+            }
         }
         Ok(())
     }
@@ -135,15 +154,32 @@ impl Compactor {
             return self.write(Request::Compact(compacted.cast_signed())).await;
         }
         // A compaction keeps the changes of the current revision, unless they exceed the limit.
-        let clock_ms = self.store.executor().clock_ms();
-        for bytes_max in [1, state.history.bytes_max] {
-            self.write(Request::SetHistoryLimit(SetHistoryLimit { bytes_max, clock_ms }))
-                .await?;
-        }
-        Ok(())
+        let none = HistoryDecision {
+            bytes_max: 1,
+            keeps_shrinkage: false,
+        };
+        self.set_limit(none, false).await?;
+        self.set_limit(limit_of(&state.history), false).await
+    }
+
+    async fn set_limit(&self, limit: HistoryDecision, ages_shrinkage: bool) -> Result<(), WriteError> {
+        self.write(Request::SetHistoryLimit(SetHistoryLimit {
+            bytes_max: limit.bytes_max,
+            clock_ms: self.store.executor().clock_ms(),
+            keeps_shrinkage: limit.keeps_shrinkage,
+            ages_shrinkage,
+        }))
+        .await
     }
 
     async fn write(&self, request: Request) -> Result<(), WriteError> {
         self.raft_writer.write(command::request(request)).await.map(drop)
+    }
+}
+
+fn limit_of(history: &HistoryState) -> HistoryDecision {
+    HistoryDecision {
+        bytes_max: history.bytes_max,
+        keeps_shrinkage: history.keeps_shrinkage,
     }
 }

@@ -74,11 +74,11 @@ impl GcWorker {
         self.state().cluster_disks = disks;
     }
 
-    /// Decides again, and returns the limit of the history in bytes; `None` without cluster disks, or if the
+    /// Decides again, and returns the limit of the history; `None` without cluster disks, or if the
     /// measurement fails.
-    pub(crate) async fn history_bytes_max(self: &Arc<Self>) -> Option<u64> {
+    pub(crate) async fn history_limit(self: &Arc<Self>) -> Option<policy::HistoryDecision> {
         self.decide(None).await.ok()?;
-        self.decisions().history_bytes_max
+        self.decisions().history_limit
     }
 
     /// Returns the last decisions.

@@ -24,7 +24,7 @@ impl GcWorker {
         let history = self.store.reader().index().with_view(|view| {
             let state = view.state();
             HistoryReader::new(view).start_ms().map(|start_ms| HistoryStatus {
-                bytes_max: state.history.bytes_max,
+                bytes_max: state.history.limit_bytes(),
                 bytes: state.history.bytes(),
                 value_bytes: history_value_bytes,
                 oldest_revision: state.compacted().max(1),

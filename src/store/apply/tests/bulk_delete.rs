@@ -47,6 +47,7 @@ fn a_large_delete_is_atomic_and_bypasses_the_memtable() {
         machine.node.request(Kind::SetHistoryLimit(SetHistoryLimit {
             bytes_max: 170 * KEYS as u64,
             clock_ms: 0,
+            ..SetHistoryLimit::default()
         }));
         let id = 7;
         let grant_index = machine.grant(7);

@@ -129,6 +129,9 @@ fn case_13_the_limit_holds_for_long_values_and_for_short_keys() {
 fn case_14_times_ascend_although_the_clock_of_a_leader_is_slow() {
     const MINUTE: u64 = 60_000;
     let mut store = HistoryStore::new(UNLIMITED);
+    store
+        .node
+        .command(command::stamp(command::request(Request::ClockMs(1000)), 1000));
     // Each write has a new leader. The clock of the third one is slow.
     for minute in [5, 10, 2, 20] {
         store.node.request(Request::ClockMs(minute * MINUTE));

@@ -136,6 +136,7 @@ fn a_lower_limit_drops_a_current_revision_with_many_changes() {
     store.node.request(Request::SetHistoryLimit(SetHistoryLimit {
         bytes_max: 1 << 20,
         clock_ms: 1000,
+        ..SetHistoryLimit::default()
     }));
     store.node.apply();
     assert_exact_live_bytes(&store.node.store.reader().super_version());

@@ -73,9 +73,7 @@ fn state() -> AppliedState {
             time_ms: 3,
             start_ms: 4,
             buckets: vec![crate::index::Bucket { first: 5, bytes: 6 }],
-            clock_steps: Vec::new(),
-            trim_from: 0,
-            trim_key: Vec::new(),
+            ..HistoryState::default()
         },
     }
 }

@@ -26,6 +26,7 @@ fn filled(mut node: Fixture) -> Fixture {
     let limit = SetHistoryLimit {
         bytes_max: 1 << 20,
         clock_ms: 5,
+        ..SetHistoryLimit::default()
     };
     let alarm = AlarmRequest {
         action: AlarmAction::Activate.into(),

@@ -222,6 +222,7 @@ fn random_write(rng: &mut StdRng, state: &Model) -> Write {
             return Write::History(Request::SetHistoryLimit(SetHistoryLimit {
                 bytes_max,
                 clock_ms: 0,
+                ..SetHistoryLimit::default()
             }));
         }
         2 | 3 => {

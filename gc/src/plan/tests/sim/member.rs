@@ -197,7 +197,9 @@ impl Sim {
         member
             .readers
             .retain(|(id, _)| !decisions.revoked_readers.contains(id));
-        member.history.bytes_max = decisions.history_bytes_max.unwrap_or(member.history.bytes_max);
+        member.history.bytes_max = decisions
+            .history_limit
+            .map_or(member.history.bytes_max, |limit| limit.bytes_max);
         member.add_history(0);
         member.history.disks = Some(ClusterDisks {
             majority: 1,
