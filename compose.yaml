@@ -11,7 +11,7 @@ x-hardened: &hardened
   read_only: true
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
-  # Removes /dev/shm, so that only the data volume is writable.
+  # Removes /dev/shm, so that only the volumes are writable.
   ipc: none
   # Up to 500 threads may wait for the disk.
   pids_limit: 1024
@@ -34,6 +34,8 @@ x-cluster: &cluster
   KVD_PEER_AUTO_TLS: "true"
   # Only the members and this machine reach the network `peers`.
   KVD_INSECURE: "true"
+  # After `kvctl auth enable`, the peer ports serve only those who have this file. The first member creates it.
+  KVD_PEER_SECRET_FILE: /secret/peer-secret
 
 x-tool: &tool
   <<: *hardened
@@ -57,21 +59,21 @@ services:
     environment: {<<: *cluster, KVD_NAME: n1, KVD_LISTEN_PEER: "n1.peers:7380", KVD_ADVERTISE_CLIENT: "n1:7379"}
     networks: {clients: {}, peers: {aliases: [n1.peers]}}
     ports: ["127.0.0.1:${NEZHA_PORT_N1:-7379}:7379"]
-    volumes: ["n1:/data"]
+    volumes: ["n1:/data", "secret:/secret"]
 
   n2:
     <<: *node
     environment: {<<: *cluster, KVD_NAME: n2, KVD_LISTEN_PEER: "n2.peers:7380", KVD_ADVERTISE_CLIENT: "n2:7379"}
     networks: {clients: {}, peers: {aliases: [n2.peers]}}
     ports: ["127.0.0.1:${NEZHA_PORT_N2:-7380}:7379"]
-    volumes: ["n2:/data"]
+    volumes: ["n2:/data", "secret:/secret"]
 
   n3:
     <<: *node
     environment: {<<: *cluster, KVD_NAME: n3, KVD_LISTEN_PEER: "n3.peers:7380", KVD_ADVERTISE_CLIENT: "n3:7379"}
     networks: {clients: {}, peers: {aliases: [n3.peers]}}
     ports: ["127.0.0.1:${NEZHA_PORT_N3:-7381}:7379"]
-    volumes: ["n3:/data"]
+    volumes: ["n3:/data", "secret:/secret"]
 
   # Replaces a permanently lost member, as in docs/operating/recovery.md.
   # Add it with the addresses below, and then run:
@@ -86,9 +88,10 @@ services:
       KVD_JOIN: n1.peers:7380,n2.peers:7380,n3.peers:7380
       KVD_PEER_AUTO_TLS: "true"
       KVD_INSECURE: "true"
+      KVD_PEER_SECRET_FILE: /secret/peer-secret
     networks: {clients: {}, peers: {aliases: [n4.peers]}}
     ports: ["127.0.0.1:${NEZHA_PORT_N4:-7382}:7379"]
-    volumes: ["n4:/data"]
+    volumes: ["n4:/data", "secret:/secret"]
 
   # Usage: docker compose run --rm kvctl status
   kvctl:
@@ -161,3 +164,4 @@ volumes:
   n2: {}
   n3: {}
   n4: {}
+  secret: {}

@@ -1,7 +1,7 @@
 #!/bin/bash
 # Creates the root file system of the image: the two programs, the libraries that they load, licences, and CA
-# certificates. Runs in the build stage. Usage: root.sh ROOT VOLUME [BINARIES]. In VOLUME, it creates an
-# empty directory `data` with the mode of new volumes.
+# certificates. Runs in the build stage. Usage: root.sh ROOT VOLUME [BINARIES]. In VOLUME, it creates the
+# empty directories `data` and `secret` with the mode of new volumes.
 #
 # The script copies the programs from the directory BINARIES. Without this argument, it copies the programs,
 # licences and certificates that deploy/image.sh has put next to it.
@@ -49,5 +49,5 @@ echo "nezha:x:65532:65532:Nezha:/data:/nologin" >"$root/etc/passwd"
 echo "nezha:x:65532:" >"$root/etc/group"
 # For the temporary file of `kvctl import`.
 install -d -m 1777 "$root/tmp"
-install -d -m 0700 "$volume/data"
+install -d -m 0700 "$volume/data" "$volume/secret"
 find "$root" -type f -exec ls -l {} +

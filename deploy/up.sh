@@ -19,7 +19,7 @@ restore() (
     [ -n "$backup" ] || fail "no backup to restore: set NEZHA_BACKUP"
     [[ $backup != /* || -d $backup ]] || fail "folder not found: $backup"
     # A member with data from the same restore would keep it, and the restore would seem to succeed.
-    volumes=$(docker volume ls --quiet --filter "label=com.docker.compose.project=${COMPOSE_PROJECT_NAME:-nezha}")
+    volumes=$(docker volume ls --quiet --filter "label=com.docker.compose.project=${COMPOSE_PROJECT_NAME:-nezha}" | sed '/_secret$/d')
     [ -z "$volumes" ] || fail "a restore needs empty members: 'make down VOLUMES=delete' deletes their data"
     deploy/compose.sh --file deploy/compose-restore.yaml up --detach n1 n2 n3
     n1=$(deploy/compose.sh ps --quiet --all n1)

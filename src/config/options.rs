@@ -54,11 +54,16 @@ pub struct Config {
     /// All addresses of the peer port.
     #[arg(skip)]
     pub peer_addrs: Vec<PortAddr>,
-    /// Allow a non-loopback --listen-peer without --peer-trusted-ca-file. Any machine that can reach the port
-    /// can then read and destroy all data
+    /// Allow a non-loopback --listen-peer without --peer-trusted-ca-file. Unless you set
+    /// --peer-secret-file, anyone who can reach the port can then read and destroy all data
     #[arg(long, value_name = "BOOL", default_value = "false")]
     #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub insecure: bool,
+    /// Private file with the secret that members prove to each other while authentication is on; created if
+    /// missing. Keep it outside the data directory [default without --peer-trusted-ca-file and --insecure:
+    /// /dev/shm/nezha-peer-secret-UID]
+    #[arg(long, value_name = "FILE")]
+    pub peer_secret_file: Option<PathBuf>,
     /// Also accept plaintext connections from clients and members, and connect to members without TLS. Use it
     /// while adding TLS to a running cluster. Requires --insecure
     #[arg(long, value_name = "BOOL", default_value = "false", help_heading = "TLS")]

@@ -47,7 +47,7 @@ nezha_server::methods! {
         Client, Small, any_user, |_| Local, is_status: true;
     DEFRAGMENT(etcd::DefragmentRequest):
         ["/etcdserverpb.Maintenance/Defragment"],
-        Client, Small, root, |_| Local;
+        Client, Small, root, |_| Local, changes_member if |_| true;
     HASH(etcd::HashRequest): ["/etcdserverpb.Maintenance/Hash"],
         Client, Small, root, |_| Local;
     HASH_KV(etcd::HashKvRequest): ["/etcdserverpb.Maintenance/HashKV"],
@@ -56,7 +56,7 @@ nezha_server::methods! {
         Client, Small, root, |_| Local;
     MOVE_LEADER(etcd::MoveLeaderRequest):
         ["/etcdserverpb.Maintenance/MoveLeader"],
-        Client, Small, root, |_| Local;
+        Client, Small, root, |_| Local, changes_member if |_| true;
 }
 
 /// Returns `key` and `range_end` of the keys of a lock or an election.

@@ -13,6 +13,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, Signatur
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::diagnosis::{parse, unsupported_chain};
+use crate::dial::{Callee, Greeter};
 use crate::error::explain;
 use crate::trusted_certificates::{Presenter, TrustedCertificates, verify_signatures_with_inner};
 use crate::{AllowedNames, Http2Stream, REJECTION_GRACE, TlsAcceptor, TlsError, files, provider};
@@ -184,6 +185,19 @@ impl TlsConnector {
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
+        self.connect_and_greet(stream, host, None).await
+    }
+
+    /// As [`TlsConnector::connect`], with a greeting between the handshake and HTTP/2.
+    pub(crate) async fn connect_and_greet<S>(
+        &self,
+        stream: S,
+        host: &str,
+        greeting: Option<(&dyn Greeter, Callee<'_>)>,
+    ) -> io::Result<Http2Stream>
+    where
+        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    {
         let watch = self.peer_port.as_deref().map(TlsAcceptor::watch_certificate);
         let this = self.clone();
         let loading = tokio::task::spawn_blocking(move || this.current_config());
@@ -192,7 +206,7 @@ impl TlsConnector {
         let host = host.trim_start_matches('[').trim_end_matches(']');
         let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
         let connector = tokio_rustls::TlsConnector::from(loaded.config.clone());
-        let stream = connector.connect(name, stream).await.map_err(explain)?;
+        let mut stream = connector.connect(name, stream).await.map_err(explain)?;
         let certificates = stream.get_ref().1.peer_certificates();
         if let Some(certificate) = certificates.and_then(<[_]>::first) {
             self.options.allowed_names.check(certificate).map_err(|_| {
@@ -201,6 +215,9 @@ impl TlsConnector {
         }
         let watched = watch.zip(certificates);
         let rejected = watched.map(|(watch, chain)| watch.rejected(chain.into(), host.to_owned()));
+        if let Some((greeter, callee)) = greeting {
+            greeter.greet(&mut stream, callee).await.map_err(explain)?;
+        }
         let mut stream = Http2Stream::open_with(stream, explain).await?;
         if let Some(rejected) = rejected {
             stream.certificate_watch.spawn(async move {

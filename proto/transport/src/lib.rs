@@ -24,12 +24,14 @@ mod progress;
 mod tests;
 mod trusted_certificates;
 
-pub use acceptor::{AcceptorOptions, CertificateWatch, REJECTION_GRACE, TlsAcceptor};
+pub use acceptor::{AcceptorOptions, CertificateWatch, ClientCertificate, REJECTION_GRACE, TlsAcceptor};
 pub use allowed_names::{AllowedNames, client_name};
 pub use authority::{Authority, IssuedCertificate, is_host, self_signed};
 pub use cipher_suites::CipherPolicy;
 pub use cluster::{ADMIN_NAME, ClusterCertificates, MEMBER_NAME, member_options};
 pub use connector::{CertificateFiles, ConnectorOptions, TlsConnector};
+#[doc(hidden)]
+pub use dial::{Callee, Greeter};
 pub use dial::{Dial, Dialer, PeerWaits};
 pub use error::TlsError;
 pub use http2_stream::{ByteStream, Http2Stream};

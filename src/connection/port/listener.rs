@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use nezha_transport::{REJECTION_GRACE, TlsAcceptor, client_name};
+use nezha_transport::{ClientCertificate, REJECTION_GRACE, TlsAcceptor, client_name};
 use prometheus::IntGauge;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::watch;
@@ -18,6 +18,7 @@ use super::connection::{CLOSE_WAIT, PortService, ServedConnection};
 use super::connection_limit::{Activity, OpenConnections};
 use super::limits_by_port::PortLimits;
 use super::{http2, socket};
+use crate::guard::{PeerGuard, Stranger, identify};
 use crate::memory::{Accountant, CONNECTION_BYTES, Purpose};
 use crate::metrics::{CONNECTIONS, TLS_HANDSHAKE_FAILURES};
 use crate::transport::{Io, Listener};
@@ -49,6 +50,8 @@ pub struct PortServer {
     pub limits: PortLimits,
     /// `None`: without TLS.
     pub tls: Option<TlsAcceptor>,
+    /// Set on the peer port.
+    pub guard: Option<Arc<PeerGuard>>,
     /// Whether the name in a client certificate identifies no user.
     pub ignores_certificate_names: bool,
     /// The name of clients without TLS. Empty, except in a simulation.
@@ -102,22 +105,31 @@ impl PortServer {
         mut stop: watch::Receiver<bool>,
     ) {
         let _open = OpenGauge::new(self.limits.port);
-        // At most one task, whose end closes the connection. Dropping the set aborts it.
-        let mut certificate_watch = JoinSet::new();
+        // The end of one of these tasks closes the connection. Dropping the set aborts them.
+        let mut watches = JoinSet::new();
         let opening = async {
-            let (stream, name) = self
-                .handshake(stream, from, mode, &mut stop, &mut certificate_watch)
+            let (stream, name, certificate) = self
+                .handshake(stream, from, mode, &mut stop, &mut watches)
                 .await?;
-            Some((socket::open(stream, self.limits.port).await.ok()?, name))
+            let (stream, stranger) = match &self.guard {
+                Some(guard) => identify(guard, stream, certificate, from).await.ok()?,
+                None => (stream, None),
+            };
+            Some((socket::open(stream, self.limits.port).await.ok()?, name, stranger))
         };
-        let Ok(Some(((mut socket, state), name))) = timeout(PREFACE_WAIT, opening).await else {
+        let Ok(Some(((mut socket, state), name, stranger))) = timeout(PREFACE_WAIT, opening).await else {
             return tracing::debug!(%from, "closed a connection without a request");
         };
         let account = self.accountant.open(from.to_string(), name);
         let _memory = account.charge(Purpose::Fixed, CONNECTION_BYTES);
         let _ = activity.client.set(Arc::clone(&account));
+        let mut service = self.service;
+        if let Some(stranger) = stranger {
+            service = guarded(stranger.clone(), service);
+            watches.spawn(async move { stranger.expelled().await });
+        }
         let served = ServedConnection {
-            service: self.service,
+            service,
             limits: self.limits,
             account: account.clone(),
             activity,
@@ -125,7 +137,7 @@ impl PortServer {
         };
         let result = tokio::select! {
             biased;
-            Some(_) = certificate_watch.join_next() => return,
+            Some(_) = watches.join_next() => return,
             result = async {
                 if state.is_http2 {
                     http2::serve(served, &mut socket, state.clone()).await
@@ -148,8 +160,8 @@ impl PortServer {
         }
     }
 
-    /// Runs the TLS handshake if the port has one. Also returns the name in the certificate of the client.
-    /// Watches this certificate in a task, and replaces `stop` by a signal that its rejection also sets.
+    /// Runs the TLS handshake if the port has one. Also returns the name in the client's certificate, and
+    /// that certificate. Watches it in a task, and replaces `stop` by a signal that its rejection also sets.
     async fn handshake(
         &self,
         mut stream: Box<dyn Io>,
@@ -157,15 +169,15 @@ impl PortServer {
         mode: TlsMode,
         stop: &mut watch::Receiver<bool>,
         tasks: &mut JoinSet<()>,
-    ) -> Option<(Box<dyn Io>, String)> {
+    ) -> Option<(Box<dyn Io>, String, Option<ClientCertificate>)> {
         if mode == TlsMode::Off {
-            return Some((stream, self.simulated_certificate_name.to_owned()));
+            return Some((stream, self.simulated_certificate_name.to_owned(), None));
         }
         let tls = self.tls.as_ref()?;
         if mode == TlsMode::Optional {
             let mut peeked = BufReader::with_capacity(1, stream);
             if peeked.fill_buf().await.ok()? != [TLS_FIRST_BYTE] {
-                return Some((Box::new(peeked), String::new()));
+                return Some((Box::new(peeked), String::new(), None));
             }
             stream = Box::new(peeked);
         }
@@ -179,7 +191,8 @@ impl PortServer {
                     tasks.spawn(stop_connection(rejected, port_stop, connection_stop));
                 }
                 let name = client_name(&stream).filter(|_| !self.ignores_certificate_names);
-                return Some((Box::new(stream), name.unwrap_or_default()));
+                let presented = ClientCertificate::of(&stream);
+                return Some((Box::new(stream), name.unwrap_or_default(), presented));
             }
             // A probe that only checks whether the port is open disconnects without sending data.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
@@ -192,6 +205,14 @@ impl PortServer {
         }
         None
     }
+}
+
+/// Returns `service` with a check of `stranger` before each call.
+fn guarded(stranger: Arc<Stranger>, service: PortService) -> PortService {
+    Arc::new(move |request| match stranger.refuse(&request) {
+        Some(refusal) => Box::pin(async { Ok(refusal) }),
+        None => service(request),
+    })
 }
 
 /// Starts the graceful shutdown of a connection when its certificate is `rejected` or its port stops. Returns

@@ -189,10 +189,11 @@ fn the_scheme_of_a_url_decides_on_tls() {
         modes,
         [TlsMode::Required, TlsMode::Off, TlsMode::Optional, TlsMode::Off]
     );
-    assert!(config.advertises_tls && config.insecure);
+    assert!(config.advertises_tls && !config.insecure);
     assert_eq!(config.peer_tls, PortTls::Disabled);
     assert_eq!(ignored(&config), ["--peer-auto-tls"]);
     let config = parse("--peer-auto-tls --listen-peer-urls=https://a:1").unwrap();
+    assert!(config.insecure);
     assert_eq!(config.peer_tls, PortTls::SelfSigned);
 }
 

@@ -1,7 +1,7 @@
 //! Converts etcd's URLs to addresses. As in etcd, a URL's scheme decides whether it uses TLS.
 
 use std::collections::BTreeMap;
-use std::net::UdpSocket;
+use std::net::{SocketAddr, UdpSocket};
 
 use nezha_config::{ConfigError, Options, PortAddr, items, parse_url, parse_urls};
 use nezha_connection::port::TlsMode;
@@ -81,11 +81,17 @@ pub fn peers(flags: &mut Flags, options: &mut Options) -> Result<Vec<PortAddr>, 
     }
     options.set("initial-cluster", list.join(","));
     options.set("advertise-peer", addr);
-    // etcd starts with a peer port without authentication. kvd still logs its warning.
-    if flags.get("peer-trusted-ca-file").is_none() {
+    // etcd starts with a peer port without authentication. kvd still logs its warning. Members on loopback
+    // need no such exception, and so prove their secret.
+    if flags.get("peer-trusted-ca-file").is_none() && !listen.iter().all(is_loopback) {
         options.set("insecure", "true");
     }
     Ok(listen)
+}
+
+fn is_loopback(url: &PortAddr) -> bool {
+    let addr = url.addr.parse::<SocketAddr>();
+    url.addr.starts_with("localhost:") || addr.is_ok_and(|addr| addr.ip().is_loopback())
 }
 
 /// Makes 0.0.0.0 accept IPv6, too, as it does in Go.

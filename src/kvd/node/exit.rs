@@ -88,6 +88,17 @@ pub enum NodeError {
          --insecure in a trusted network"
     )]
     InsecurePeerPort(std::net::SocketAddr),
+    /// The file of `--peer-secret-file` is unusable.
+    #[error(
+        "cannot use {file} (--peer-secret-file): {source}. Next: correct the file, or name a new one in a \
+         folder that kvd may write to"
+    )]
+    PeerSecret {
+        /// The value of the option.
+        file: String,
+        /// Why the file cannot be read or created.
+        source: io::Error,
+    },
     /// The data directory has files of etcd.
     #[error(
         "{0} has the data of etcd, which Nezha cannot use in place; nothing was changed. Next: stop all \
@@ -182,8 +193,8 @@ impl NodeError {
                 | BootstrapError::NameInUse(_)
                 | BootstrapError::RoleMismatch { .. },
             ) => USAGE,
-            Self::InsecurePeerPort(_) | Self::Tls(_) | Self::Kubernetes(_) => USAGE,
             Self::OtherRestore { .. } => USAGE,
+            Self::InsecurePeerPort(_) | Self::PeerSecret { .. } | Self::Tls(_) | Self::Kubernetes(_) => USAGE,
             Self::Restore(error) => restore_exit(error),
             Self::Bootstrap(_) | Self::RemovedCorrupt(_) | Self::EtcdData(_) => WRONG_DIRECTORY,
             Self::DirectoryLost(_) => WRONG_DIRECTORY,

@@ -4,6 +4,7 @@ pub mod exit;
 mod lost_directory;
 mod opening;
 mod parts;
+mod peer_guard;
 mod ports;
 mod replacement;
 mod runtime;

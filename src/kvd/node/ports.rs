@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use nezha_config::{Config, PortAddr, PortTls};
+use nezha_connection::guard::PeerGuard;
 use nezha_connection::memory::Accountant;
 use nezha_connection::metrics::{PEER_RECEIVED_BYTES, PEER_SENT_BYTES};
 use nezha_connection::port::{METRICS_PORT, PortServer, TlsMode, port_limits, port_service};
@@ -19,6 +20,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::exit::NodeError;
+use super::peer_guard::{self, KnownCluster};
 use super::tls;
 
 /// Memory for callers on a metrics port and for non-members on the peer port, in bytes. It is a separate
@@ -32,12 +34,15 @@ type Listeners = Vec<(Listener, TlsMode)>;
 /// The transport of a node, with TLS for both directions.
 pub struct Network {
     pub transport: Transport,
+    pub guard: Arc<PeerGuard>,
+    /// What the guard knows.
+    pub cluster: Arc<KnownCluster>,
     client_tls: Option<TlsAcceptor>,
     peer_tls: Option<TlsAcceptor>,
 }
 
 impl Network {
-    /// Loads the certificates. Errors: one is invalid, or the peer port would be insecure.
+    /// Loads the certificates. Errors: a file is invalid, or the peer port would be insecure.
     pub async fn new(config: &Config, mut transport: Transport) -> Result<Self, NodeError> {
         config.etcd.ciphers.install();
         let client_tls = tls::acceptor(&config.client_tls, &config.advertise_client)?;
@@ -51,14 +56,22 @@ impl Network {
             tracing::warn!("TLS is optional; remove --allow-plaintext when all members and clients use TLS");
             transport.dialer = transport.dialer.with_plaintext_fallback();
         }
-        tls::warn_if_clients_are_members(&config.client_tls, &config.peer_tls);
+        let mut own_addrs = vec![config.advertise_peer.clone()];
         // Refuses before the data directory is created. `Ports::open` checks the bound addresses.
         for at in &config.peer_addrs {
             let addrs = tokio::net::lookup_host(at.addr.clone()).await;
-            check_peer_port(config, addrs.into_iter().flatten())?;
+            let addrs = Vec::from_iter(addrs.into_iter().flatten());
+            own_addrs.extend(addrs.iter().map(SocketAddr::to_string));
+            check_peer_port(config, addrs)?;
         }
+        let options = peer_guard::options(config, client_tls.as_ref(), peer_tls.as_ref(), own_addrs)?;
+        let cluster = Arc::new(KnownCluster::new(config));
+        let guard = Arc::new(PeerGuard::new(options, cluster.clone()));
+        transport.dialer = transport.dialer.with_greeter(guard.clone());
         Ok(Self {
             transport,
+            guard,
+            cluster,
             client_tls,
             peer_tls,
         })
@@ -109,6 +122,7 @@ impl Ports {
         let client_server = PortServer {
             limits: limits.client,
             tls: network.client_tls.clone(),
+            guard: None,
             ignores_certificate_names: config.ignores_certificate_names,
             simulated_certificate_name: net.simulated_certificate_name(),
             accountant: client_accountant.clone(),
@@ -122,6 +136,7 @@ impl Ports {
         let peer_server = PortServer {
             limits: limits.peer,
             tls: network.peer_tls.clone(),
+            guard: Some(network.guard.clone()),
             ignores_certificate_names: false,
             simulated_certificate_name: "",
             accountant: new_accountant(config, OTHER_PORT_BYTES),
@@ -159,6 +174,7 @@ async fn open_metrics_ports(
         let listeners = listen(net, std::slice::from_ref(url), &tls).await?;
         let server = PortServer {
             limits: METRICS_PORT,
+            guard: None,
             ignores_certificate_names: false,
             simulated_certificate_name: "",
             tls: tls::acceptor(&tls, &config.advertise_client)?,

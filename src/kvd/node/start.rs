@@ -63,6 +63,7 @@ impl Node {
         };
         ports.addressee.get_or_init(|| identity.clone());
         let (store, writer) = starting.open_store().await?;
+        starting.guard_peer_port(&store);
         let announced = starting.announce(&identity, others, &store).await?;
         let state = starting
             .start_raft(&identity, store, writer, &announced.peer_server)
@@ -153,6 +154,15 @@ impl Starting {
         Ok((store, writer))
     }
 
+    /// Lets the guard of the peer port follow the users in `store`, and the members.
+    fn guard_peer_port(&self, store: &Store) {
+        let cluster = &self.network.cluster;
+        cluster.set_store(store.reader());
+        if self.config.peer_tls.authenticates() {
+            tokio::spawn(cluster.clone().follow_members(self.caller.clone()));
+        }
+    }
+
     /// Announces this member to the others. A member with a new store waits until enough of them have
     /// recorded it. `others` are the members that [`Self::create_member`] has found.
     async fn announce(
@@ -177,6 +187,7 @@ impl Starting {
         } else {
             bootstrap::known_others(&self.config, &peer_identity.peers)
         };
+        self.network.cluster.add_addrs(&others);
         let needed = if is_new {
             bootstrap::records_needed(others.len())
         } else {
@@ -211,7 +222,10 @@ impl Starting {
         if !store.executor().is_simulated() {
             raft.enable_remote_records();
         }
-        Ok(Arc::new(NodeState::new(config, identity, raft, store, hub)))
+        let guard = self.network.guard.clone();
+        let state = Arc::new(NodeState::new(config, identity, raft, store, hub, guard));
+        self.network.cluster.set_node(&state);
+        Ok(state)
     }
 
     /// Starts the background tasks, and lets the ports serve clients.

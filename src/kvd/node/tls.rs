@@ -6,15 +6,17 @@ use nezha_transport::{
     TlsError, self_signed,
 };
 
+/// Returns the host of `host:port` as certificates name it.
+pub fn host_of(addr: &str) -> &str {
+    let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
+    host.trim_start_matches('[').trim_end_matches(']')
+}
+
 /// Returns the acceptor of a port with the address `advertised`; `None` without TLS.
 pub fn acceptor(tls: &PortTls, advertised: &str) -> Result<Option<TlsAcceptor>, TlsError> {
     match tls {
         PortTls::Disabled => Ok(None),
-        PortTls::SelfSigned => {
-            let host = advertised.rsplit_once(':').map_or(advertised, |(host, _)| host);
-            let host = host.trim_start_matches('[').trim_end_matches(']');
-            TlsAcceptor::fixed(&self_signed(&[host])?).map(Some)
-        }
+        PortTls::SelfSigned => TlsAcceptor::fixed(&self_signed(&[host_of(advertised)])?).map(Some),
         PortTls::Files(options) => TlsAcceptor::new(options.clone()).map(Some),
     }
 }
@@ -54,15 +56,5 @@ pub fn of_metrics(config: &Config) -> PortTls {
             ..options.clone()
         }),
         other => other.clone(),
-    }
-}
-
-/// Warns if the peer port accepts the certificates of clients, which then bypass all permissions.
-pub fn warn_if_clients_are_members(client: &PortTls, peer: &PortTls) {
-    if let (PortTls::Files(client), PortTls::Files(peer)) = (client, peer)
-        && peer.allowed_names == AllowedNames::default()
-        && peer.shares_ca_with(client)
-    {
-        tracing::warn!("both ports trust one CA, so clients can act as members; set --peer-cert-allowed-cn");
     }
 }

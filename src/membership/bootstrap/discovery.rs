@@ -189,7 +189,7 @@ pub(super) async fn find_member(
 async fn wait_for_members(caller: &PeerCaller, endpoints: &[String]) -> (u64, Vec<Member>) {
     let list = |endpoint: String, delay| async move {
         sleep(delay).await;
-        (list_members(caller, &endpoint).await, endpoint)
+        (list_members(caller, &endpoint, false).await, endpoint)
     };
     let mut calls = FuturesUnordered::new();
     for endpoint in endpoints {
@@ -220,9 +220,20 @@ async fn wait_for_members(caller: &PeerCaller, endpoints: &[String]) -> (u64, Ve
     }
 }
 
-async fn list_members(caller: &PeerCaller, endpoint: &str) -> Result<(u64, Vec<Member>), String> {
+/// Returns the peer addresses of all members that the node at `endpoint` knows; none if it does not respond.
+pub async fn known_peer_addrs(caller: &PeerCaller, endpoint: &str) -> Vec<String> {
+    let (_, members) = list_members(caller, endpoint, true).await.unwrap_or_default();
+    members.into_iter().map(|member| member.peer_endpoint).collect()
+}
+
+/// With `local`, the list needs no leader, and may be outdated.
+async fn list_members(
+    caller: &PeerCaller,
+    endpoint: &str,
+    local: bool,
+) -> Result<(u64, Vec<Member>), String> {
     let list = |channel| async move {
-        let request = MemberListRequest { local: false };
+        let request = MemberListRequest { local };
         ClusterServiceClient::new(channel).member_list(request).await
     };
     let response = match caller.call(endpoint, list).await {

@@ -34,6 +34,7 @@ use crate::start_phase::Phase;
 
 pub use calls::PeerCaller;
 pub use copies::CopyGuard;
+pub use discovery::known_peer_addrs;
 use discovery::{
     FoundMember, IdentifiedPeer, RETRY_DELAY, WAIT_LOG_INTERVAL, configured_peers, find_member, identify_all,
     other_members,

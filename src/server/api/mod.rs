@@ -174,6 +174,7 @@ impl Services {
             node: node.clone(),
             auth: handler!(AuthHandler {
                 responder, readiness, system, proposer, token_keys, authorizer;
+                member_proofs: node.member_proofs.clone(),
                 passwords: Passwords::new(&node.name, store.executor()),
             }),
             backups: parts.backups(),

@@ -16,6 +16,7 @@ pub trait AnyMethod: Sync {
     fn required_permissions(&self, request: &dyn Any) -> Vec<RequiredPermission>;
     fn access(&self, request: &dyn Any) -> Access;
     fn shares_stream(&self, request: &dyn Any) -> bool;
+    fn changes_member(&self, request: &dyn Any) -> bool;
     fn debug<'a>(&self, request: &'a dyn Any) -> &'a dyn Debug;
 }
 
@@ -77,6 +78,10 @@ impl<Q: RequestMessage> AnyMethod for Method<Q> {
 
     fn shares_stream(&self, request: &dyn Any) -> bool {
         (self.shares_stream)(typed(request))
+    }
+
+    fn changes_member(&self, request: &dyn Any) -> bool {
+        (self.changes_member)(typed(request))
     }
 
     fn debug<'a>(&self, request: &'a dyn Any) -> &'a dyn Debug {

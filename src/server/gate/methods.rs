@@ -22,6 +22,7 @@ macro_rules! methods {
     };
     ($($name:ident($request:ty): [$($path:literal),+],
         $ports:ident, $size:ident, $permissions:expr, $access:expr $(, shared if $shared:expr)?
+        $(, changes_member if $changes:expr)?
         $(, is_status: $is_status:literal)? $(=> $response:ident)?;)*) => {
         $(#[doc = concat!($("`", $path, "` "),+)]
         pub static $name: $crate::gate::Method<$request> = $crate::gate::Method {
@@ -35,6 +36,7 @@ macro_rules! methods {
             required_permissions: $permissions,
             access: $access,
             shares_stream: $crate::methods!(@first $($shared,)? |_| false),
+            changes_member: $crate::methods!(@first $($changes,)? |_| false),
         };)*
 
         /// The rules of all methods, in the order of the table.
@@ -45,7 +47,7 @@ macro_rules! methods {
 methods! {
     // NAME(request): [gRPC paths],
     //     ports, size limit, permissions, where it runs, whether it is forwarded on the shared stream
-    //     is_status, => its response, if it may have a write id;
+    //     whether it changes its member, is_status, => its response, if it may have a write id;
     PUT(v1::PutRequest): ["/nezha.v1.KvService/Put"],
         Both, Value, |put| RequiredPermission::put(&put.key, put.lease, put.precondition.is_some()),
         |_| LeaderWrite, shared if |_| true => Put;
@@ -156,17 +158,18 @@ methods! {
     HASH(v1::HashRequest): ["/nezha.v1.MaintenanceService/Hash"],
         Relayed, Small, root, |_| Always;
     GC_RUN(v1::GcRunRequest): ["/nezha.v1.MaintenanceService/GcRun"],
-        Relayed, Small, root, |_| Always;
+        Relayed, Small, root, |_| Always, changes_member if |_| true;
+    // It only verifies the files, which a recovery must be able to do without a leader.
     SCRUB(v1::ScrubRequest): ["/nezha.v1.MaintenanceService/Scrub"],
         Relayed, Small, root, |_| Always;
     GC_PAUSE(v1::GcPauseRequest): ["/nezha.v1.MaintenanceService/GcPause"],
-        Relayed, Small, root, |_| Always;
+        Relayed, Small, root, |_| Always, changes_member if |_| true;
     GC_RESUME(v1::GcResumeRequest): ["/nezha.v1.MaintenanceService/GcResume"],
-        Relayed, Small, root, |_| Always;
+        Relayed, Small, root, |_| Always, changes_member if |_| true;
     PURGE(v1::PurgeRequest): ["/nezha.v1.MaintenanceService/Purge"],
-        Relayed, Small, root, |_| Always;
+        Relayed, Small, root, |_| Always, changes_member if |_| true;
     LOG_LEVEL(v1::LogLevelRequest): ["/nezha.v1.MaintenanceService/LogLevel"],
-        Relayed, Small, root, |_| Always;
+        Relayed, Small, root, |_| Always, changes_member if |set| !set.level.is_empty();
     CLIENTS(v1::ClientsRequest): ["/nezha.v1.MaintenanceService/Clients"],
         Relayed, Small, root, |_| Always;
     CHECK_LEADER(peer::CheckLeaderRequest): ["/nezha.peer.v1.HealthService/CheckLeader"],
@@ -289,6 +292,9 @@ pub struct Method<Q> {
     /// Returns whether a small request may be forwarded on the shared stream (`write_stream.rs`). Its
     /// response must have no keys or values if it has written, because a large response is discarded.
     pub shares_stream: fn(&Q) -> bool,
+    /// Returns whether a request changes the member that serves it. Apply does not check such a call, so a
+    /// leader must confirm its user first.
+    pub changes_member: fn(&Q) -> bool,
 }
 
 /// The columns of a method's row that do not depend on the type of its request.

@@ -178,7 +178,7 @@ impl Readiness {
     }
 
     /// Whether this node has caught up since its start. It may be stopping now.
-    pub(crate) fn was_ready(&self) -> bool {
+    pub fn was_ready(&self) -> bool {
         self.ready.load(Ordering::Acquire)
     }
 

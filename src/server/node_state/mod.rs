@@ -2,6 +2,7 @@
 
 mod fault_effects;
 mod may_serve;
+mod member_proofs;
 mod responder;
 mod slow_requests;
 mod token_key;
@@ -10,12 +11,14 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use nezha_config::Config;
+use nezha_connection::guard::PeerGuard;
 use nezha_raft::{NodeId, RaftHandle};
 use nezha_store::Store;
 use nezha_store::data_dir::Identity;
 use nezha_watch::WatchHub;
 
 pub use may_serve::{REVISION_WAIT, Readiness};
+pub(crate) use member_proofs::MemberProofs;
 pub use responder::{LeaderInfo, Responder};
 pub use token_key::TokenKeys;
 
@@ -36,6 +39,7 @@ pub struct NodeState {
     /// Decides whether a call may be served now.
     pub readiness: Arc<Readiness>,
     pub(crate) token_keys: Arc<TokenKeys>,
+    pub(crate) member_proofs: Arc<MemberProofs>,
 }
 
 impl NodeState {
@@ -46,6 +50,7 @@ impl NodeState {
         raft: RaftHandle,
         store: Arc<Store>,
         watch_hub: Arc<WatchHub>,
+        guard: Arc<PeerGuard>,
     ) -> Self {
         let name = config.name.clone();
         let node_id = identity.node_id;
@@ -61,6 +66,7 @@ impl NodeState {
         Self {
             readiness: Arc::new(Readiness::new(responder.clone(), raft.reader().clone())),
             token_keys: Arc::new(TokenKeys::new(node_id, &raft, store.reader().clone())),
+            member_proofs: Arc::new(MemberProofs::new(guard, &raft, store.reader().clone())),
             name,
             node_id,
             raft,

@@ -99,6 +99,7 @@ impl Tasks {
             raft.peer_queries().clone(),
             node.node_id,
             store.clone(),
+            node.member_proofs.clone(),
         ));
         spawn(node.token_keys.clone().run());
         spawn(become_ready(node.clone(), config.initial_cluster_state.clone()));

@@ -13,16 +13,19 @@ use nezha_store::StoreReader;
 use nezha_store::command;
 use nezha_store::index::feature_level;
 
+use crate::node_state::MemberProofs;
+
 /// Number of heartbeat intervals between two requests for the levels of the members.
 const INTERVAL_HEARTBEATS: u32 = 5;
 
 /// Runs until the cluster has the highest feature level of this build.
-pub async fn run(
+pub(crate) async fn run(
     raft: Arc<RaftMonitor>,
     writer: Arc<RaftWriter>,
     peers: Arc<PeerQueries>,
     node_id: NodeId,
     store: Arc<StoreReader>,
+    member_proofs: Arc<MemberProofs>,
 ) {
     let current = || store.index().state().feature_level;
     let timing = raft.timing();
@@ -56,6 +59,10 @@ pub async fn run(
                 tracing::info!(?members, "upgrade waits for older or unreachable members");
                 logged = members;
             }
+            continue;
+        }
+        if let Err(problem) = member_proofs.check_raise(level) {
+            tracing::warn!(problem, "upgrade waits, and the peer ports stay open to anyone");
             continue;
         }
         let membership_index = metrics.membership_at.map_or(0, |id| id.index);

@@ -34,8 +34,8 @@ def check_image(image):
         mode, owner, *_, name = line.split(" -> ")[0].split(" link to ")[0].split()
         expect("s" not in mode.lower(), f"{name} is set-id: {mode}")
         if mode.startswith("d"):
-            if name == "data/":
-                expect((mode, owner) == ("drwx------", f"{USER}/{USER}"), f"/data is {mode} {owner}")
+            if name in ("data/", "secret/"):
+                expect((mode, owner) == ("drwx------", f"{USER}/{USER}"), f"/{name} is {mode} {owner}")
             continue
         files.add(name)
     libraries = {name for name in files if ".so" in pathlib.PurePath(name).name}
@@ -47,7 +47,7 @@ def check_image(image):
 
 
 def check_container(cluster, node, program="kvd", folder="/data", mount_type="volume"):
-    """Checks the container of a running service, whose program may store files only in `folder`."""
+    """Checks the container of a running service, whose program may store files only in `folder`, and kvd its secret."""
     found = inspect(cluster.id(node))
     host, config = found["HostConfig"], found["Config"]
 
@@ -69,8 +69,9 @@ def check_container(cluster, node, program="kvd", folder="/data", mount_type="vo
     holds("no namespace of the host", "host" not in modes)
     holds("no device of the host", not host["Devices"])
     holds("30 s to stop", config["StopTimeout"] == 30)
-    mounts = [(mount["Destination"], mount["Type"]) for mount in found["Mounts"] if mount["RW"]]
-    holds(f"only {folder} is writable: {mounts}", mounts == [(folder, mount_type)])
+    folders = [folder, "/secret"] if program == "kvd" else [folder]
+    mounts = sorted((mount["Destination"], mount["Type"]) for mount in found["Mounts"] if mount["RW"])
+    holds(f"only {folders} are writable: {mounts}", mounts == [(each, mount_type) for each in folders])
 
     process = pathlib.Path(f"/proc/{found['State']['Pid']}")
     facts = dict(line.split(":\t", 1) for line in (process / "status").read_text().splitlines() if ":\t" in line)
@@ -81,11 +82,12 @@ def check_container(cluster, node, program="kvd", folder="/data", mount_type="vo
         holds(f"{which} {facts[which]}", int(facts[which], 16) == 0)
     holds("no new privileges in the kernel", facts["NoNewPrivs"] == "1")
     holds("seccomp filters in the kernel", facts["Seccomp"] == "2")
-    data = (process / f"root{folder}").stat()
-    holds(f"{folder} has mode {oct(data.st_mode)}", stat.S_IMODE(data.st_mode) == 0o700 and data.st_uid == USER)
+    for each in folders:
+        data = (process / f"root{each}").stat()
+        holds(f"{each} has mode {oct(data.st_mode)}", stat.S_IMODE(data.st_mode) == 0o700 and data.st_uid == USER)
     writable = [line.split() for line in (process / "mountinfo").read_text().splitlines()]
     real = [fields[4] for fields in writable if "rw" in fields[5].split(",") and not virtual(fields)]
-    holds(f"only {folder} is mounted writable: {real}", real == [folder])
+    holds(f"only {folders} are mounted writable: {real}", sorted(real) == folders)
     holds("no shared memory", not (process / "root/dev/shm").is_mount())
     for shell in ("sh", "/bin/sh", "bash", "busybox", "ls"):
         done = run("docker", "exec", cluster.id(node), shell, "-c", "true", check=False)

@@ -4,6 +4,7 @@ Under the workloads of the fault harness, two of three members are upgraded and 
 cluster each version leads, sends a snapshot to the other one, and is killed. The history is checked after each step.
 This build has the feature level of the release, or the next one. With the same level, the whole cluster goes back at the end.
 With the next one, a new cluster of the release imports an etcd snapshot, as docs/operating/upgrades.md describes.
+A second cluster is upgraded with authentication on, and without TLS.
 """
 
 import filecmp
@@ -90,6 +91,31 @@ class MixedCluster(clusters.Nezha):
         return {status[field] for status in json.loads(self.kvctl("status", "-w", "json"))["members"]}
 
 
+class ClusterWithUsers(MixedCluster):
+    """Three members without load, which kvctl calls as root."""
+
+    login = {"KVCTL_USER": "root", "KVCTL_PASSWORD": "a long password"}
+
+    def kvctl(self, *words, version=PROGRAMS, nodes=None):
+        endpoints = f"--endpoints={','.join(self.endpoints(nodes))}"
+        return run(version / "kvctl", endpoints, "--timeout=60s", *words, variables=self.login).stdout
+
+    def wait_writes(self, node):
+        """Writes and reads through each member, since each one must be able to call the leader."""
+        for each in self.nodes:
+            self.kvctl("put", "restarted", f"n{node + 1} through n{each + 1}", nodes=[each])
+            assert self.kvctl("get", "restarted", nodes=[node]) == f"n{node + 1} through n{each + 1}"
+
+    def serves_strangers(self, node):
+        endpoint = f"--endpoints=127.0.0.1:{self.peer_ports[node]}"
+        return run(PROGRAMS / "kvctl", endpoint, "--timeout=5s", "member", "list", check=False).returncode == 0
+
+
+def build_release():
+    """Returns the folder of the programs of the last release."""
+    return pathlib.Path(subprocess.check_output([ROOT / "tests/e2e/releases/build.sh"], text=True).strip())
+
+
 def go_back_by_import(cluster, scratch):
     """Moves the keys of `cluster` to a new cluster of the release."""
     for number in range(KEYS_FOR_THE_WAY_BACK):
@@ -107,7 +133,7 @@ def go_back_by_import(cluster, scratch):
 
 
 def test_a_mixed_cluster_serves_and_upgrades(scratch):
-    release = pathlib.Path(subprocess.check_output([ROOT / "tests/e2e/releases/build.sh"], text=True).strip())
+    release = build_release()
     # Both can report the same version.
     assert not filecmp.cmp(release / "kvd", PROGRAMS / "kvd", shallow=False), "this build is the release"
     with MixedCluster(release, scratch / "cluster") as cluster:
@@ -137,3 +163,26 @@ def test_a_mixed_cluster_serves_and_upgrades(scratch):
                 cluster.check(clients, "all back on the release")
             else:
                 go_back_by_import(cluster, scratch)
+
+
+def test_a_cluster_with_users_upgrades_and_closes_its_peer_ports(scratch):
+    release = build_release()
+    with ClusterWithUsers(release, scratch / "cluster") as cluster:
+        cluster.add_user("root", cluster.login["KVCTL_PASSWORD"])
+        cluster.request(0, "/v3/auth/enable", {})
+        cluster.install(PROGRAMS, [0, 1])
+        for leader, follower in (0, 2), (2, 1):
+            cluster.kvctl("leader", "transfer", f"n{leader + 1}")
+            cluster.install(cluster.versions[follower], [follower])
+        # No member knows the state of the cluster when it starts.
+        for node in cluster.nodes:
+            cluster.signal(node, signal.SIGKILL)
+        for node in cluster.nodes:
+            cluster.execute(node)
+        cluster.wait_ready()
+        cluster.install(PROGRAMS, [2])
+        (level,) = cluster.levels("feature_level_max")
+        wait_for("the feature level of this build", lambda: cluster.levels() == {level})
+        assert not any(cluster.serves_strangers(node) for node in cluster.nodes)
+        cluster.install(PROGRAMS, cluster.nodes)
+        cluster.kvctl("check", "replicas")

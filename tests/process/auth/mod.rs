@@ -5,6 +5,7 @@ mod identities;
 mod isolated_follower;
 mod key_rights;
 mod method_table;
+mod peer_port;
 pub(crate) mod random_requests;
 pub(crate) mod replicated_users;
 pub(crate) mod session;

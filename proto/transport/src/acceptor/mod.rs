@@ -2,6 +2,7 @@
 
 mod certificate_reload;
 mod certificate_watch;
+mod client_certificate;
 
 use std::io;
 use std::path::PathBuf;
@@ -22,6 +23,7 @@ use crate::allowed_names::ClientVerifier;
 use crate::error::explain_to_server;
 use crate::{AllowedNames, IssuedCertificate, TlsError, files, provider};
 pub use certificate_watch::{CertificateWatch, REJECTION_GRACE};
+pub use client_certificate::ClientCertificate;
 
 /// Maximum time and bytes to read from a client after a failed handshake. If the server closed the connection
 /// with unread data, the client would get a reset instead of the reason.
@@ -55,7 +57,7 @@ struct Contents {
 
 impl AcceptorOptions {
     /// Whether both ports trust a common CA. Blocking.
-    pub fn shares_ca_with(&self, other: &Self) -> bool {
+    fn shares_ca_with(&self, other: &Self) -> bool {
         let read = |file: &PathBuf| files::certificates(file, &files::read(file).ok()?).ok();
         let [own, others] =
             [self, other].map(|port| port.trusted_ca_file.as_ref().and_then(read).unwrap_or_default());

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod attempts;
+mod greeter;
 mod peers;
 #[cfg(test)]
 mod tests;
@@ -24,6 +25,7 @@ use tonic::codegen::http::Uri;
 use tonic::codegen::http::uri::Scheme;
 use tonic::transport::{Channel, Endpoint, Error};
 
+pub use self::greeter::{Callee, Greeter};
 pub use self::peers::PeerWaits;
 use self::peers::{Peer, Peers};
 use crate::{
@@ -56,6 +58,7 @@ pub struct Dialer {
     ping_interval: Duration,
     /// Set in the dialer of a member.
     peers: Option<Arc<Peers>>,
+    greeter: Option<Arc<dyn Greeter>>,
     has_only_small_messages: bool,
     traffic: Traffic,
 }
@@ -79,6 +82,7 @@ impl Dialer {
             allows_plaintext: false,
             ping_interval: PING_INTERVAL,
             peers: None,
+            greeter: None,
             has_only_small_messages: false,
             traffic: Traffic {
                 transferred: Arc::default(),
@@ -103,6 +107,13 @@ impl Dialer {
     pub fn for_peers(mut self, waits: PeerWaits) -> Dialer {
         self.peers = Some(Arc::new(Peers::new(waits)));
         self.with_ping_interval(waits.ping_interval)
+    }
+
+    /// Runs `greeter` on each new connection over TCP.
+    #[doc(hidden)]
+    pub fn with_greeter(mut self, greeter: Arc<dyn Greeter>) -> Dialer {
+        self.greeter = Some(greeter);
+        self
     }
 
     /// States that the connections carry only small messages, so that no slow transfer can explain their
@@ -308,9 +319,9 @@ impl Connector {
             Kind::Tcp(tls) => tls.as_ref(),
             Kind::Other(dial) => return dial.connect(uri).await,
         };
-        let mut opened = self.handshake(self.connect_tcp(&uri).await?, &uri, tls).await;
+        let mut opened = self.open(self.connect_tcp(&uri).await?, &uri, tls).await;
         if opened.is_err() && tls.is_some() && self.dialer.allows_plaintext {
-            opened = self.handshake(self.connect_tcp(&uri).await?, &uri, None).await;
+            opened = self.open(self.connect_tcp(&uri).await?, &uri, None).await;
         }
         Ok(Box::new(opened?))
     }
@@ -326,18 +337,47 @@ impl Connector {
         Ok(stream.into_inner())
     }
 
-    async fn handshake(
+    /// Starts HTTP/2 on `stream`, or on a second connection if the server does not know the greeting.
+    async fn open(
         &self,
         stream: TcpStream,
         uri: &Uri,
         tls: Option<&TlsConnector>,
     ) -> io::Result<Http2Stream> {
-        let addr = stream.peer_addr();
+        match self
+            .handshake(stream, uri, tls, self.dialer.greeter.as_deref())
+            .await
+        {
+            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                self.handshake(self.connect_tcp(uri).await?, uri, tls, None).await
+            }
+            opened => opened,
+        }
+    }
+
+    async fn handshake(
+        &self,
+        mut stream: TcpStream,
+        uri: &Uri,
+        tls: Option<&TlsConnector>,
+        greeter: Option<&dyn Greeter>,
+    ) -> io::Result<Http2Stream> {
+        let addr = stream.peer_addr()?;
+        let name = uri.authority().map_or("", |name| name.as_str());
+        let greeting = greeter.map(|greeter| (greeter, Callee { name, addr }));
         let stream = match tls {
-            Some(tls) => tls.connect(stream, uri.host().unwrap_or_default()).await?,
-            None => Http2Stream::open(stream).await?,
+            Some(tls) => {
+                tls.connect_and_greet(stream, uri.host().unwrap_or_default(), greeting)
+                    .await?
+            }
+            None => {
+                if let Some((greeter, callee)) = greeting {
+                    greeter.greet(&mut stream, callee).await?;
+                }
+                Http2Stream::open(stream).await?
+            }
         };
-        if let (Some(peer), Ok(addr)) = (&self.peer, addr) {
+        if let Some(peer) = &self.peer {
             peer.addresses.record_working(addr);
         }
         Ok(stream)

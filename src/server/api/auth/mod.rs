@@ -4,7 +4,7 @@ mod passwords;
 
 use std::sync::Arc;
 
-use nezha_api::errors::CallError;
+use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::*;
 use nezha_api::log::auth_change::Change;
 use nezha_api::log::request::Request;
@@ -20,7 +20,7 @@ use crate::api::proposer::Proposer;
 use crate::gate::auth::Authorizer;
 use crate::gate::call_context::CallContext;
 use crate::gate::refusal::auth_error;
-use crate::node_state::{Readiness, Responder, TokenKeys};
+use crate::node_state::{MemberProofs, Readiness, Responder, TokenKeys};
 pub use passwords::Passwords;
 
 /// Implements `Auth` and `AuthService`.
@@ -30,6 +30,7 @@ pub struct AuthHandler {
     pub(super) system: Arc<SystemCache>,
     pub(super) proposer: Arc<Proposer>,
     pub(super) token_keys: Arc<TokenKeys>,
+    pub(super) member_proofs: Arc<MemberProofs>,
     pub(super) authorizer: Arc<Authorizer>,
     pub(super) passwords: Passwords,
 }
@@ -67,6 +68,8 @@ impl AuthHandler {
         _: AuthEnableRequest,
         call: CallContext,
     ) -> Result<AuthEnableResponse, CallError> {
+        let checked = self.member_proofs.check_enable();
+        checked.map_err(|problem| errors::invalid_state(&self.responder.name, &problem, None))?;
         let header = self
             .propose(Change::Enable(self.token_keys.generate()), call)
             .await?;

@@ -121,6 +121,7 @@ impl Authorizer {
 
     /// Sets the caller of `call`, and checks its permissions. This member may lag, so it catches up before it
     /// refuses a call, and before it allows one that needs the role `root`: apply checks only some of these.
+    /// If it cannot catch up, it allows no call that changes this member.
     ///
     /// Errors: USER_REQUIRED, INVALID_TOKEN, PERMISSION_DENIED; those of [`Authorizer::catch_up`].
     pub(crate) async fn authorize(
@@ -144,8 +145,9 @@ impl Authorizer {
         .await;
         let mut authorization = self.prepare(request, call);
         // Before the check, because the users may arrive at any time. Apply checks the calls in the log.
-        let is_undecided =
-            self.are_users_unknown() && authorization.requires_root() && !authorization.is_leader_write;
+        let needs_leader = request.method.changes_member(request.message)
+            || self.are_users_unknown() && !authorization.is_leader_write;
+        let is_undecided = needs_leader && authorization.requires_root();
         let checked = authorization.check();
         authorization.start_record(request, call);
         authorization.refusal = checked.err();
