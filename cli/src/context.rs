@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::ArgMatches;
 use clap::parser::ValueSource;
 use nezha_client::{Client, ClientError, ClientOptions, Credentials, EndpointFailure};
+use nezha_support::shell;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
@@ -68,6 +69,8 @@ pub struct Context {
     pub endpoints: Vec<String>,
     /// The options that select this cluster and user, for a printed command. Each starts with a space.
     pub connection_args: String,
+    /// The same without the endpoints.
+    pub access_args: String,
     /// Options of `client`.
     pub options: ClientOptions,
     /// `None`: the default of the command.
@@ -119,7 +122,8 @@ impl Context {
         let context = Context {
             client,
             endpoints: global.endpoints.0.clone(),
-            connection_args: connection_args(matches),
+            connection_args: given_option(matches, "endpoints", "endpoints") + &access_args(matches),
+            access_args: access_args(matches),
             options,
             format: global.format,
             encoding: global.encoding,
@@ -218,32 +222,28 @@ impl Context {
     }
 }
 
-/// Includes the options from the environment, because a variable may have been set only for this command.
-fn connection_args(matches: &ArgMatches) -> String {
-    let mut args = String::new();
-    for id in [
-        "endpoints",
-        "cacert",
-        "cert_file",
-        "key_file",
-        "user",
-        "password_file",
-    ] {
-        if matches.value_source(id) != Some(ValueSource::DefaultValue)
-            && let Some(value) = matches.get_raw(id).and_then(|mut values| values.next())
-        {
-            let name = if id == "password_file" {
-                "password-file"
-            } else {
-                id.trim_end_matches("_file")
-            };
-            args += &format!(" --{name} {}", quote(&value.to_string_lossy()));
-        }
-    }
+/// Returns the options for TLS and the login.
+fn access_args(matches: &ArgMatches) -> String {
+    let mut args = given_option(matches, "cacert", "cacert")
+        + &given_option(matches, "cert_file", "cert")
+        + &given_option(matches, "key_file", "key")
+        + &given_option(matches, "user", "user")
+        + &given_option(matches, "password_file", "password-file");
     if matches.get_flag("insecure_skip_tls_verify") {
         args += " --insecure-skip-tls-verify";
     }
     args
+}
+
+/// Returns a space and the option, or nothing if it has its default. Includes an option from the environment,
+/// because the variable may have been set only for this command.
+fn given_option(matches: &ArgMatches, id: &str, name: &str) -> String {
+    match matches.get_raw(id).and_then(|mut values| values.next()) {
+        Some(value) if matches.value_source(id) != Some(ValueSource::DefaultValue) => {
+            format!(" {}", shell::option(name, &quote(&value.to_string_lossy())))
+        }
+        _ => String::new(),
+    }
 }
 
 /// Explains once why the command waits.

@@ -3,16 +3,17 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use clap::ValueEnum;
+pub use nezha_support::shell::quote;
 use serde::Deserialize;
 
 /// Encoding of keys in arguments and output.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Encoding {
-    /// Arguments as UTF-8; output as UTF-8 if printable, otherwise escaped (base64 in JSON)
+    /// Arguments as UTF-8; output as with `escape`, but in JSON as UTF-8 or else base64
     #[default]
     Auto,
-    /// UTF-8 text
+    /// The same as `auto`
     Utf8,
     /// Hexadecimal digits
     Hex,
@@ -49,35 +50,35 @@ impl Encoding {
         }
     }
 
-    /// Encodes bytes as one line of text.
+    /// Encodes a key as one line of text. Different keys give different lines.
     pub fn encode(self, bytes: &[u8]) -> String {
         match self {
-            Encoding::Auto => match printable(bytes) {
-                Some(text) => text.to_owned(),
-                None => escape(bytes),
-            },
-            Encoding::Utf8 => String::from_utf8_lossy(bytes).into_owned(),
             Encoding::Hex => encode_hex(bytes),
             Encoding::Base64 => BASE64_STANDARD.encode(bytes),
-            Encoding::Escape => escape(bytes),
+            Encoding::Auto | Encoding::Utf8 | Encoding::Escape => {
+                // Trailing spaces would vanish in the padding of a table.
+                let text = escape(bytes);
+                let visible = text.trim_end();
+                visible.to_owned() + &escape_bytes(&text.as_bytes()[visible.len()..])
+            }
         }
     }
 
-    /// Whether the encoded `bytes` are printable and decode to the same bytes.
-    fn round_trips(self, bytes: &[u8]) -> bool {
-        let text = self.encode(bytes);
-        printable(text.as_bytes()).is_some() && self.decode(&text).is_ok_and(|decoded| decoded == bytes)
+    /// Returns the encoding that decodes the result of [`Encoding::encode`].
+    pub fn of_output(self) -> Encoding {
+        match self {
+            Encoding::Auto | Encoding::Utf8 => Encoding::Escape,
+            Encoding::Hex | Encoding::Base64 | Encoding::Escape => self,
+        }
     }
 
     /// Encodes a key as one quoted word of a shell. Also returns its encoding: this one, if it can express
     /// the key.
     pub fn for_shell(self, key: &[u8]) -> (Encoding, String) {
-        let encoding = if self.round_trips(key) {
-            self
-        } else {
-            Encoding::Escape
-        };
-        (encoding, quote(&encoding.encode(key)))
+        match (self, printable(key)) {
+            (Encoding::Auto | Encoding::Utf8, Some(text)) => (self, quote(text)),
+            _ => (self.of_output(), quote(&self.encode(key))),
+        }
     }
 
     /// Encodes bytes for JSON. `Auto` and `Utf8` use base64 if the bytes are not UTF-8.
@@ -99,11 +100,6 @@ pub struct JsonText {
     pub text: String,
     /// Name of the encoding of `text`; never `auto`.
     pub encoding: &'static str,
-}
-
-/// Returns `text` as one word of a shell.
-pub fn quote(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
 }
 
 /// Encodes a value for a terminal: unchanged if it is printable text with lines and tabs, otherwise escaped.
@@ -138,7 +134,8 @@ fn decode_hex(text: &str) -> Option<Vec<u8>> {
         .then(|| pairs.iter().map(|[high, low]| high << 4 | low).collect())
 }
 
-fn escape(bytes: &[u8]) -> String {
+/// Returns one line of text, with backslashes and unprintable bytes escaped.
+pub fn escape(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
@@ -147,20 +144,17 @@ fn escape(bytes: &[u8]) -> String {
                 '\n' => text.push_str("\\n"),
                 '\r' => text.push_str("\\r"),
                 '\t' => text.push_str("\\t"),
-                c if c.is_control() => {
-                    let mut buffer = [0; 4];
-                    for byte in c.encode_utf8(&mut buffer).bytes() {
-                        text.push_str(&format!("\\x{byte:02x}"));
-                    }
-                }
+                c if c.is_control() => text += &escape_bytes(c.encode_utf8(&mut [0; 4]).as_bytes()),
                 c => text.push(c),
             }
         }
-        for byte in chunk.invalid() {
-            text.push_str(&format!("\\x{byte:02x}"));
-        }
+        text += &escape_bytes(chunk.invalid());
     }
     text
+}
+
+fn escape_bytes(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect()
 }
 
 /// Decodes `\xNN`, `\0`, `\n`, `\r`, `\t`, `\\` and `\"`.
@@ -207,18 +201,21 @@ mod tests {
 
     #[test]
     fn every_encoding_round_trips_what_it_prints() {
-        let samples: [&[u8]; 6] = [
+        let samples: [&[u8]; 9] = [
             b"plain",
+            b"a\\x00",
+            b"a  ",
+            b"\\ ",
             b"a\\b\n",
             b"\x00\xff\x7f",
             "caf\u{e9}\u{85}".as_bytes(),
             b"",
             b"\xe2\x82",
         ];
-        for encoding in [Encoding::Hex, Encoding::Base64, Encoding::Escape] {
+        for encoding in Encoding::value_variants() {
             for sample in samples {
                 assert_eq!(
-                    encoding.decode(&encoding.encode(sample)).unwrap(),
+                    encoding.of_output().decode(&encoding.encode(sample)).unwrap(),
                     sample,
                     "{encoding:?}"
                 );
@@ -228,7 +225,11 @@ mod tests {
 
     #[test]
     fn auto_prints_text_as_it_is_and_escapes_the_rest() {
-        assert_eq!(Encoding::Auto.encode("caf\u{e9} \\x".as_bytes()), "caf\u{e9} \\x");
+        assert_eq!(
+            Encoding::Auto.encode("caf\u{e9} \\x".as_bytes()),
+            "caf\u{e9} \\\\x"
+        );
+        assert_eq!(Encoding::Auto.encode(b" a b "), " a b\\x20");
         assert_eq!(Encoding::Auto.encode(b"a\x00\xffb"), "a\\x00\\xffb");
         let json = Encoding::Auto.json(b"a\nb");
         assert_eq!((json.text.as_str(), json.encoding), ("a\nb", "utf8"));
@@ -239,13 +240,18 @@ mod tests {
     }
 
     #[test]
-    fn only_printable_keys_round_trip() {
-        assert!(Encoding::Auto.round_trips(b"user/7"));
-        assert!(!Encoding::Auto.round_trips(b"a\x00"));
-        assert!(!Encoding::Auto.round_trips(b"\xff"));
-        assert!(!Encoding::Utf8.round_trips(b"a\n"));
-        assert!(Encoding::Hex.round_trips(b"a\x00"));
-        assert!(Encoding::Escape.round_trips(b"a\x00\xff\\"));
+    fn a_shell_word_changes_the_encoding_only_for_an_unprintable_key() {
+        let word = |encoding, text: &str| (encoding, text.to_owned());
+        assert_eq!(
+            Encoding::Auto.for_shell(br"a\b "),
+            word(Encoding::Auto, r"'a\b '")
+        );
+        assert_eq!(
+            Encoding::Auto.for_shell(b"a\xff"),
+            word(Encoding::Escape, r"'a\xff'")
+        );
+        assert_eq!(Encoding::Utf8.for_shell(b"a\n"), word(Encoding::Escape, r"'a\n'"));
+        assert_eq!(Encoding::Hex.for_shell(b"a\0"), word(Encoding::Hex, "'6100'"));
     }
 
     #[test]

@@ -70,7 +70,8 @@ fn explain(error: &clap::Error) -> Option<String> {
     let argument = error.get(ContextKind::InvalidArg)?.to_string();
     match (error.kind(), argument.as_str()) {
         (ErrorKind::MissingRequiredArgument, "<VALUE>") => Some(
-            "missing VALUE: `kvctl put KEY -` reads stdin, and `kvctl put KEY @FILE` reads a file".into(),
+            "missing VALUE: `kvctl put KEY -` reads stdin, and `kvctl put KEY --file FILE` reads a file"
+                .into(),
         ),
         (ErrorKind::UnknownArgument, "-o" | "--output" | "--format" | "--json") => Some(format!(
             "unexpected argument '{argument}': -w selects the format, as in `-w json`"

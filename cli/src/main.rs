@@ -14,6 +14,8 @@ mod help;
 mod output;
 mod password;
 mod past;
+mod printer;
+mod stdout;
 mod table;
 mod terminal;
 mod tls;
@@ -27,6 +29,8 @@ use nezha_support::signals;
 use tokio::runtime::Builder;
 use tokio::signal::unix::{Signal, SignalKind};
 
+use cmd::backup::BackupCommand;
+use cmd::data::lease::LeaseCommand;
 use cmd::{Cli, Command, admin, auth, data};
 use context::{Context, Progress};
 use error::{CliError, Exit};
@@ -80,9 +84,9 @@ async fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
         | Command::Del(_)
         | Command::Txn(_)
         | Command::Lock(_)
-        | Command::Member(_)
-        | Command::Leader(_)
         | Command::Purge(_) => true,
+        Command::Member(command) => !matches!(command, admin::member::MemberCommand::List),
+        Command::Leader(command) => !matches!(command, admin::leader::LeaderCommand::Show),
         Command::Lease(command) => command.writes(),
         Command::Gc(command) => command.writes(),
         Command::User(command) => command.writes(),
@@ -106,6 +110,9 @@ async fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
         | Command::LogLevel(_)
         | Command::Bench(_) => false,
     };
+    if output_is_a_receipt(&cli.command, writes) {
+        stdout::keep_exit_code();
+    }
     let progress = Progress::default();
     let reports_progress = matches!(
         cli.command,
@@ -147,6 +154,18 @@ async fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
             })
         }
         (result, _) => result,
+    }
+}
+
+/// Whether the output only confirms a change, so that its loss does not make the command fail.
+fn output_is_a_receipt(command: &Command, writes: bool) -> bool {
+    match command {
+        // It depends on the requests that run.
+        Command::Txn(_) => false,
+        Command::Backup(command) => matches!(command, BackupCommand::Save(_) | BackupCommand::Adopt { .. }),
+        Command::LogLevel(args) => args.level.is_some(),
+        Command::Lease(LeaseCommand::KeepAlive { .. }) | Command::Scrub(_) => true,
+        _ => writes,
     }
 }
 

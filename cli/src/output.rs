@@ -1,8 +1,6 @@
 //! Tables and JSON on stdout, and progress bars on stderr.
 
-use std::collections::BTreeSet;
-use std::io::{self, IsTerminal, Write};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::io::{self, IsTerminal};
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use nezha_api::etcd;
@@ -15,11 +13,9 @@ use crate::args::Format;
 use crate::context::Context;
 use crate::encoding::Encoding;
 use crate::error::CliError;
+pub use crate::stdout::{end_if_stdout_closed, print};
 pub use crate::table::format_table;
 use crate::terminal;
-
-/// Whether [`print()`] has found that stdout has no reader.
-static IS_CLOSED: AtomicBool = AtomicBool::new(false);
 
 /// Asks `question` on stderr, and blocks until the user answers.
 ///
@@ -40,27 +36,6 @@ pub fn confirm(question: &str, advice: &str, canceled: &str) -> Result<(), CliEr
     }
 }
 
-/// Writes to stdout and flushes. Drops the output if stdout is closed, so that the command still returns its
-/// exit code.
-pub fn print(bytes: &[u8]) -> Result<(), CliError> {
-    let mut stdout = io::stdout().lock();
-    match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-            IS_CLOSED.store(true, Ordering::Relaxed);
-            Ok(())
-        }
-        written => written.map_err(CliError::io("write to stdout")),
-    }
-}
-
-/// Ends a command that prints continuously, if stdout is closed. Its exit code is then 0.
-pub fn end_if_stdout_closed() -> Result<(), CliError> {
-    if IS_CLOSED.load(Ordering::Relaxed) {
-        return Err(CliError::io("write to stdout")(io::ErrorKind::BrokenPipe.into()));
-    }
-    Ok(())
-}
-
 /// Writes one line to stdout.
 pub fn print_line(text: &str) -> Result<(), CliError> {
     print(format!("{text}\n").as_bytes())
@@ -72,13 +47,7 @@ pub fn print_json<T: Serialize>(format: Format, value: &T) -> Result<(), CliErro
         Format::Jsonl => serde_json::to_string(value),
         _ => serde_json::to_string_pretty(value),
     };
-    let mut text = text.map_err(|error| CliError::io("write JSON")(error.into()))?;
-    // JSON allows these control characters unescaped, but a terminal may execute them.
-    let is_control = |c: &char| ('\x7f'..='\u{9f}').contains(c);
-    for control in BTreeSet::from_iter(text.chars().filter(is_control)) {
-        text = text.replace(control, &format!("\\u{:04x}", u32::from(control)));
-    }
-    print_line(&text)
+    print_line(&text.map_err(|error| CliError::io("write JSON")(error.into()))?)
 }
 
 /// Writes a list: one document for `json`, one per item for `jsonl`.

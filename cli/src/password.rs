@@ -1,10 +1,10 @@
 //! Login options and password input. No option takes the password itself, because `ps` would show it.
 
-use std::io::{self, IsTerminal};
+use std::io::{self, BufRead, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use nezha_client::Credentials;
+use nezha_client::{Credentials, text};
 
 use crate::error::CliError;
 
@@ -77,12 +77,15 @@ pub fn read_new(name: &str, file: Option<&Path>) -> Result<String, CliError> {
         }
         text
     } else {
-        let line = io::stdin().lines().next().transpose();
+        let line = text::stream(io::stdin()).lines().next().transpose();
         line.map_err(CliError::io("read stdin"))?.unwrap_or_default()
     };
     let password = first_line(&text)?;
     if password.len() < ADVISED_BYTES_MIN {
         nezha_support::errln!("warning: a password of fewer than {ADVISED_BYTES_MIN} bytes is easy to guess");
+    }
+    if password.trim() != password {
+        nezha_support::errln!("warning: the password starts or ends with a space, which is a part of it");
     }
     Ok(password.to_owned())
 }
@@ -102,10 +105,29 @@ fn prompt(text: String, sources: &str) -> Result<String, CliError> {
 }
 
 fn read_file(file: &Path) -> Result<String, CliError> {
-    std::fs::read_to_string(file).map_err(CliError::io(format!("read {}", file.display())))
+    text::read_file(file).map_err(CliError::io(format!("read {}", file.display())))
 }
 
 fn first_line(text: &str) -> Result<&str, CliError> {
-    let line = text.lines().next().filter(|line| !line.is_empty());
+    let line = text.split(['\r', '\n']).next().filter(|line| !line.is_empty());
     line.ok_or_else(|| CliError::Usage("the password must not be empty".into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn neither_a_byte_order_mark_nor_a_line_end_joins_a_password() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for content in [
+            &b"\xef\xbb\xbfp w\r\n"[..],
+            b"\xff\xfep\0 \0w\0\r\0\n\0",
+            b"p w\r",
+            b"p w\r\r\nx",
+        ] {
+            std::fs::write(&file, content).unwrap();
+            assert_eq!(read_new("app", Some(file.path())).unwrap(), "p w");
+        }
+    }
 }

@@ -1,6 +1,6 @@
 //! Options that select a past revision.
 
-use clap::Args;
+use clap::{Arg, Args};
 
 use crate::context::Context;
 use crate::error::CliError;
@@ -15,6 +15,11 @@ pub struct PastArgs {
     /// Read the state at this time: '10 minutes ago', or 2026-12-24T18:30:00Z
     #[arg(long, value_name = "TIME", value_parser = nezha_support::time::parse_time)]
     at: Option<u64>,
+}
+
+/// Lets the last of --revision and --at win, so that users can append the options that continue a listing.
+pub fn last_wins(revision: Arg) -> Arg {
+    revision.overrides_with_all(["revision", "at"])
 }
 
 impl PastArgs {

@@ -6,7 +6,7 @@ use std::sync::LazyLock;
 use console::{Term, measure_text_width};
 use nezha_status::format_bytes;
 
-use crate::encoding::{Encoding, as_text};
+use crate::encoding::{as_text, escape};
 
 /// A narrower terminal is treated as if it had this width.
 pub const WIDTH_MIN: usize = 20;
@@ -41,11 +41,11 @@ pub fn format_value(value: &[u8]) -> String {
             None => ROW_BINARY_BYTES_MAX,
         };
         if shown < value.len() {
-            let start = Encoding::Auto.encode(&value[..shown]);
+            let start = escape(&value[..shown]);
             return format!("{start}... ({})", format_bytes(value.len() as u64));
         }
     }
-    Encoding::Auto.encode(value)
+    escape(value)
 }
 
 /// Breaks a line that is wider than the terminal, if possible at spaces.

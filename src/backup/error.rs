@@ -1,5 +1,7 @@
 //! Backup errors.
 
+use nezha_support::shell;
+
 /// Error of a backup or of its target.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
@@ -40,8 +42,8 @@ pub enum BackupError {
     /// The target belongs to another cluster.
     #[error(
         "{target} belongs to cluster {owner:016x}, and this is cluster {found:016x}. Next: if this cluster \
-         replaces the other one, as after a restore, run `kvctl backup adopt {target}` once; otherwise \
-         choose another target"
+         replaces the other one, as after a restore, run `{}` once; otherwise choose another target",
+        shell::command("kvctl backup adopt", &shell::word(target), "")
     )]
     OtherCluster {
         /// Path or URL of the target, as the user has given it.
@@ -54,7 +56,8 @@ pub enum BackupError {
     /// A file has the format of etcd.
     #[error(
         "{0} is a snapshot of etcd, and not a backup of Nezha. Next: start an empty cluster, and run `kvctl \
-         import --file {0}`"
+         import {option}`",
+        option = shell::option("file", &shell::word(.0))
     )]
     EtcdSnapshot(String),
     /// A request to the target failed.

@@ -165,7 +165,7 @@ fn malformed(origin: &str, error: &clap::Error) -> ConfigError {
 /// Reads a TOML file, whose keys are the names of the options.
 fn read_file(path: &Path) -> Result<Options, ConfigError> {
     let file = path.display().to_string();
-    let table: toml::Table = match std::fs::read_to_string(path) {
+    let table: toml::Table = match nezha_transport::text::read_file(path) {
         Ok(text) => text
             .parse()
             .map_err(|error| ConfigError::malformed(&file, error))?,

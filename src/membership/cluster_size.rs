@@ -55,8 +55,9 @@ impl ClusterSize {
                 api.replicas(name).await.map_err(|error| error.to_string())?
             }
             SizeReader::File(path) => {
-                let text = tokio::fs::read_to_string(path)
+                let text = tokio::fs::read(path)
                     .await
+                    .and_then(|bytes| nezha_transport::text::read(&bytes[..]))
                     .map_err(|error| error.to_string());
                 let size =
                     text.and_then(|text| text.trim().parse().map_err(|_| "expected a number".to_owned()));

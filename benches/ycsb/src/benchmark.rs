@@ -25,6 +25,8 @@ pub struct Benchmark {
     pub args: YcsbArgs,
     /// The members that the drivers must call.
     pub endpoints: Vec<String>,
+    /// kvctl's options for TLS and the login, for a printed command. Each starts with a space.
+    pub(crate) access_args: String,
     /// The name of the driver in reports.
     pub(crate) driver: String,
     /// The properties from files and options. A built-in workload adds its own later.
@@ -59,6 +61,7 @@ impl Benchmark {
         }
         Ok(Benchmark {
             endpoints: select_endpoints(&args, &mut properties, endpoints)?,
+            access_args: String::new(),
             driver: driver.to_owned(),
             // 32 bits are short enough to type, and exact in every JSON parser.
             seed: args.seed.unwrap_or_else(|| rand::random::<u32>().into()),

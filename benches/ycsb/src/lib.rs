@@ -37,7 +37,8 @@ use nezha_client::ClientOptions;
 use crate::args::BenchCommand;
 
 /// Runs one benchmark command against `endpoints` (`host:port`, optionally with `http://`) and prints its
-/// report to stdout. `options` configure the Nezha clients.
+/// report to stdout. `options` configure the Nezha clients, and `access_args` are kvctl's options for the
+/// same TLS settings and login, each after a space.
 ///
 /// Errors: invalid arguments, a failed operation, or a read that returned the wrong value. Where the cause
 /// decides the exit code, `downcast_ref` finds a [`BenchError`] or a local file's [`std::io::Error`].
@@ -46,15 +47,22 @@ pub fn run(
     args: BenchArgs,
     endpoints: Vec<String>,
     options: ClientOptions,
+    access_args: String,
 ) -> LocalBoxFuture<'static, anyhow::Result<()>> {
     // Boxed, so that the load generator is compiled here, and not in kvctl, which is optimized less.
-    Box::pin(run_command(args, endpoints, options))
+    Box::pin(run_command(args, endpoints, options, access_args))
 }
 
-async fn run_command(args: BenchArgs, endpoints: Vec<String>, options: ClientOptions) -> anyhow::Result<()> {
+async fn run_command(
+    args: BenchArgs,
+    endpoints: Vec<String>,
+    options: ClientOptions,
+    access_args: String,
+) -> anyhow::Result<()> {
     match args.command {
         BenchCommand::Ycsb(args) => {
-            let benchmark = Benchmark::new(*args, "nezha", endpoints)?;
+            let mut benchmark = Benchmark::new(*args, "nezha", endpoints)?;
+            benchmark.access_args = access_args;
             let drivers = NezhaDriver::connect(&benchmark.args, &benchmark.endpoints, options)?;
             benchmark.run(drivers).await.context("YCSB failed")
         }

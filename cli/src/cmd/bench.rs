@@ -41,7 +41,12 @@ pub async fn run(context: &Context, mut args: nezha_ycsb::BenchArgs) -> Result<(
         on_unreachable: context.options.on_unreachable,
         ..ClientOptions::default()
     };
-    nezha_ycsb::run(args, context.endpoints.clone(), options)
-        .await
-        .map_err(CliError::Bench)
+    nezha_ycsb::run(
+        args,
+        context.endpoints.clone(),
+        options,
+        context.access_args.clone(),
+    )
+    .await
+    .map_err(CliError::Bench)
 }

@@ -230,8 +230,9 @@ fn a_member_is_added_promoted_made_the_leader_and_removed() {
     assert_eq!(add.code, Some(0), "{add:?}");
     let added = format!("n2 is added as a learner with id 2; start it with:\n  {command}\n");
     assert_eq!(add.text(), added);
-    let caught_up = "n2 has caught up; promote it with: kvctl member promote n2\n";
-    assert!(add.stderr.ends_with(caught_up), "{add:?}");
+    let promote = format!("kvctl member promote n2 --endpoints '{}'", first.endpoint);
+    let caught_up = format!("n2 has caught up; promote it with: {promote}\n");
+    assert!(add.stderr.ends_with(&caught_up), "{add:?}");
     for member in ["n2", "2"] {
         let promoted = change(&first, &["member", "promote", member]);
         promoted.is(0, "n2 (id 2) is promoted to a voter\n");

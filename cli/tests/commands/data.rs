@@ -1,6 +1,8 @@
 //! Goal: put, get, del and scan have the documented output and exit codes.
 //! Method: the real binary against a real kvd.
 
+use nezha_jepsen::cluster::programs::program;
+
 use crate::load::{load, row};
 use crate::support::{Kvd, Server, command};
 use crate::undo::undo_commands;
@@ -29,7 +31,7 @@ fn values_are_unchanged() {
     let source = directory.path().join("in");
     std::fs::write(&source, &bytes).unwrap();
     server
-        .run(&["put", "file", &format!("@{}", source.display())])
+        .run(&["put", "file", "--file", source.to_str().unwrap()])
         .is(0, "OK\n");
     server
         .run_with_input(&["put", "stdin", "-"], &bytes)
@@ -56,7 +58,19 @@ fn values_that_look_like_options_or_files() {
     server.run(&["get", "--", "-k"]).is(0, "-v");
     server.run(&["put", "k", "--literal", "@home"]).is(0, "OK\n");
     server.run(&["get", "k"]).is(0, "@home");
-    let missing = server.run(&["put", "k", "@/no/such/file"]);
+    for text in ["@Cargo.toml", "--file=Cargo.toml"] {
+        let refused = server.run(&["put", "k", text]);
+        assert!(refused.is(2, "").stderr.contains("--file FILE"), "{refused:?}");
+        server.run(&["get", "k"]).is(0, "@home");
+    }
+    assert!(
+        server
+            .run(&["put", "k"])
+            .is(2, "")
+            .stderr
+            .contains("missing VALUE")
+    );
+    let missing = server.run(&["put", "k", "--file", "/no/such/file"]);
     missing.is(2, "");
     assert!(missing.stderr.contains("/no/such/file"), "{missing:?}");
 }
@@ -148,26 +162,88 @@ fn scan_limits() {
     server.insert(&ROWS);
     let first = server.run(&["scan", "--keys-only", "--limit", "2"]);
     assert_eq!(first.text(), "a/1\na/2\n");
-    assert_eq!(first.stderr, "more: --encoding escape --from 'a/2\\x00'\n");
+    assert_eq!(first.stderr, "more: --after 'a/2'\n");
     server
-        .run(&[
-            "scan",
-            "--keys-only",
-            "--encoding",
-            "escape",
-            "--from",
-            "a/2\\x00",
-        ])
+        .run(&["scan", "--keys-only", "--after", "a/2"])
         .is(0, "b/1\nb/2\nc\n");
     let reverse = server.run(&["scan", "--keys-only", "--limit", "2", "--reverse"]);
     assert_eq!(reverse.text(), "c\nb/2\n");
-    assert_eq!(reverse.stderr, "more: --to 'b/2'\n");
+    assert_eq!(reverse.stderr, "more: --after 'b/2'\n");
     server
-        .run(&["scan", "--keys-only", "--reverse", "--to", "b/2"])
+        .run(&["scan", "--keys-only", "--reverse", "--after", "b/2"])
         .is(0, "b/1\na/2\na/1\n");
     server
         .run(&["scan", "--keys-only", "--limit", "5"])
         .is(0, "a/1\na/2\nb/1\nb/2\nc\n");
+}
+
+#[test]
+fn odd_keys_print_differently_and_their_hints_can_be_pasted() {
+    let server = Kvd::start();
+    let keys = ["-\\n", "-\\n\0", "-\\n ", "-\\n'", "-\\n\\x00"];
+    for key in keys {
+        load(&server, [row(key, "v")]);
+    }
+    let mut options = "--keys-only --limit 1 --from=- --revision 6".to_owned();
+    for expected in [r"-\\n", r"-\\n\x00", r"-\\n\x20", r"-\\n'", r"-\\n\\x00"] {
+        let line = format!(r#""$0" --endpoints {} scan {options} -- '-\n'"#, server.endpoint);
+        let mut shell = std::process::Command::new("sh");
+        let output = shell.args(["-c", &line]).arg(program("kvctl")).output().unwrap();
+        assert_eq!(output.stdout, format!("{expected}\n").as_bytes(), "{output:?}");
+        options += str::from_utf8(&output.stderr)
+            .unwrap()
+            .trim_start_matches("more:")
+            .trim_end();
+    }
+}
+
+#[test]
+fn scripts_from_windows_are_decoded_and_values_are_not() {
+    let server = Kvd::start();
+    let utf8 = |text: &str| format!("\u{feff}{text}").into_bytes();
+    let utf16 = |text: &str| {
+        format!("\u{feff}{text}")
+            .encode_utf16()
+            .flat_map(u16::to_le_bytes)
+            .collect()
+    };
+    for encode in [utf8 as fn(&str) -> Vec<u8>, utf16] {
+        let rows = encode(&format!("{}\r\n", row("a", "é")));
+        assert_eq!(server.run_with_input(&["load", "-"], &rows).code, Some(0));
+        let script = encode("value('a') = é\r\n\r\nput b 山\r\ndel a\r\n");
+        server
+            .run_with_input(&["txn"], &script)
+            .is(0, "SUCCESS\n\nOK\n\n1\n");
+        server.run(&["scan"]).is(0, "b\t山\n");
+        server.run_with_input(&["put", "b", "-"], &script).is(0, "OK\n");
+        assert_eq!(server.run(&["get", "b"]).stdout, script);
+    }
+    let latin1 = server.run_with_input(&["load", "-"], b"{\"key\":\"a\",\"value\":\"\xe9\"}\n");
+    assert!(latin1.is(2, "").stderr.contains("save it as UTF-8"), "{latin1:?}");
+}
+
+#[test]
+fn full_stdout_fails_a_read_and_keeps_the_exit_code_of_a_write() {
+    let server = Kvd::start();
+    for (args, input, code) in [
+        ("put a 1", "", 0),
+        ("put a 2 --if-absent -w json", "", 1),
+        ("txn", "\nput b 2\nget a", 0),
+        ("lease grant 60", "", 0),
+        ("del a", "", 0),
+        ("txn", "\nget b", 2),
+        ("scan", "", 2),
+        ("member list", "", 2),
+    ] {
+        let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
+        let mut command = command(&["--endpoints", &server.endpoint], &[]);
+        let mut child = command.args(args.split(' ')).stdout(full).spawn().unwrap();
+        std::io::Write::write_all(&mut child.stdin.take().unwrap(), input.as_bytes()).unwrap();
+        let output = child.wait_with_output().unwrap();
+        assert_eq!(output.status.code(), Some(code), "{args}: {output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("cannot write to stdout"));
+    }
+    server.run(&["scan"]).is(0, "b\t2\n");
 }
 
 #[test]

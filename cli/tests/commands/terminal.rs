@@ -72,3 +72,28 @@ fn only_a_pipe_receives_a_whole_binary_value() {
     server.run(&["get", "k"]).is(0, &value);
     assert_eq!(server.run(&["get", "k", "-w", "json"]).json()["value"], value);
 }
+
+#[test]
+fn no_output_has_control_characters() {
+    let server = Kvd::start();
+    let odd = "a\x1b[31m\u{9b}b";
+    server.insert(&[(odd, odd)]);
+    for format in ["simple", "table", "json", "jsonl"] {
+        for args in [
+            &["scan"][..],
+            &["scan", "--encoding", "utf8"],
+            &["ls"],
+            &["diff", "a", "--revision", "1"],
+            &["role", "add", &format!("{odd}{format}")],
+            &["member", "remove", odd],
+        ] {
+            let output = server.run(&[args, &["-w", format]].concat());
+            let text = output.text().to_owned() + &output.stderr;
+            assert!(
+                text.contains("[31m") && !text.contains(['\x1b', '\u{9b}']),
+                "{output:?}"
+            );
+        }
+    }
+    assert_eq!(server.run(&["scan", "-w", "json"]).json()[0]["value"], odd);
+}

@@ -112,6 +112,27 @@ fn invalid_transactions_are_not_sent() {
 }
 
 #[test]
+fn a_wide_space_belongs_to_its_key() {
+    let server = Kvd::start();
+    server.insert(&[("a\u{a0}z", "1"), ("a\u{3000}z", "2"), ("b", "3")]);
+    let input = "\ndel a\u{a0}z\ndel a\u{3000}z\n";
+    server
+        .run_with_input(&["txn"], input.as_bytes())
+        .is(0, "SUCCESS\n\n1\n\n1\n");
+    server.run(&["scan"]).is(0, "b\t3\n");
+}
+
+#[test]
+fn a_stray_blank_line_is_no_success() {
+    let server = Kvd::start();
+    for input in ["\nput a 1\n\nput b 2\n", "version('a') = 0\n\n\nput a 1\n"] {
+        let output = server.run_with_input(&["txn"], input.as_bytes());
+        assert!(output.is(2, "").stderr.contains("blank line"), "{output:?}");
+    }
+    server.run(&["scan"]).is(0, "");
+}
+
+#[test]
 fn range_deletes() {
     let server = Kvd::start();
     let rows = [

@@ -75,6 +75,8 @@ pub use login::Credentials;
 #[doc(no_inline)]
 pub use nezha_api::v1::Consistency;
 pub use nezha_api::{errors, etcd, prefix_range, v1};
+#[doc(hidden)]
+pub use nezha_transport::text;
 pub use nezha_transport::{CertificateFiles, ConnectorOptions, Dialer, TlsConnector, TlsError};
 pub use options::ClientOptions;
 

@@ -5,6 +5,7 @@ import math
 import os
 import pathlib
 import queue
+import re
 import threading
 import time
 from collections.abc import Callable
@@ -62,7 +63,14 @@ class Tls:
 
     def _credentials(self) -> grpc.ChannelCredentials:
         files = (self.ca_file, self.key_file, self.cert_file)
-        return grpc.ssl_channel_credentials(*(None if file is None else pathlib.Path(file).read_bytes() for file in files))
+        return grpc.ssl_channel_credentials(*(None if file is None else _read_pem(file) for file in files))
+
+
+def _read_pem(file: str | os.PathLike[str]) -> bytes:
+    """Returns only the ASCII of a PEM file, so that it may be UTF-16, or joined from files with byte order marks."""
+    text = pathlib.Path(file).read_bytes().replace(b"\0", b"")
+    # A block must start its line.
+    return re.sub(rb"[\x80-\xff]+|(?<=-----)(?=-----BEGIN )", b"\n", text)
 
 
 class Connection:

@@ -146,7 +146,7 @@ impl Authority {
         }
         let refuse = |file: &Path, problem: &str| unusable(file, format!("{problem}, or {NEW_CA}"));
         let read = |file: &Path| {
-            std::fs::read_to_string(file).map_err(|error| refuse(file, &format!("{error}; restore it")))
+            files::text::read_file(file).map_err(|error| refuse(file, &format!("{error}; restore it")))
         };
         let pem = read(&cert)?;
         let chain = files::certificates(&cert, pem.as_bytes())?;

@@ -34,6 +34,8 @@ pub use connector::{CertificateFiles, ConnectorOptions, TlsConnector};
 pub use dial::{Callee, Greeter};
 pub use dial::{Dial, Dialer, PeerWaits};
 pub use error::TlsError;
+#[doc(hidden)]
+pub use files::text;
 pub use http2_stream::{ByteStream, Http2Stream};
 pub use member_channel::{CLUSTER_ID_HEADER, FROM_HEADER, MemberChannel, TO_HEADER, header_number};
 pub use progress::{Interceptor, PONG_TIMEOUT, PROGRESS_TIMEOUT, ProgressTimeout, set_socket_options};

@@ -112,12 +112,11 @@ impl Flags {
     }
 
     fn read_file(&mut self, file: String) -> Result<(), ConfigError> {
-        let text = match std::fs::read_to_string(&file) {
+        let text = match nezha_transport::text::read_file(&file) {
             Ok(text) => text,
             Err(source) => return Err(ConfigError::Unreadable { file, source }),
         };
-        // A byte order mark would become a part of the first key.
-        let documents = YamlLoader::load_from_str(text.trim_start_matches('\u{feff}'));
+        let documents = YamlLoader::load_from_str(&text);
         let documents = documents.map_err(|error| ConfigError::malformed(&file, error))?;
         self.read_section(&file, "", documents.first().unwrap_or(&Yaml::Null))
     }

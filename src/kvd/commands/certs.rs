@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::Context;
 use clap::Args;
 use nezha_config::name_problem;
-use nezha_support::outln;
+use nezha_support::{outln, shell};
 use nezha_transport::{ADMIN_NAME, Authority, CertificateFiles, MEMBER_NAME, is_host, member_options};
 
 /// Options of `kvd certs`.
@@ -68,14 +68,14 @@ pub fn write_certificates(options: &CertsOptions) -> anyhow::Result<()> {
         let hosts: Vec<&str> = hosts.split(',').collect();
         let issued = authority.issue_until(MEMBER_NAME, &hosts, valid_until)?;
         let CertificateFiles { cert, key } = issued.write(&members, name)?;
-        let files = member_options(&cert, &key, &ca).join(" ");
+        let files = Vec::from_iter(member_options(&cert, &key, &ca).iter().map(shell::word)).join(" ");
         outln!("Options of kvd for member {name}:\n  {files} --peer-cert-allowed-cn={MEMBER_NAME}");
     }
     for name in options.users.iter().map(String::as_str).chain([ADMIN_NAME]) {
         let CertificateFiles { cert, key } = authority
             .issue_until(name, &[], valid_until)?
             .write(&users, name)?;
-        let (ca, cert, key) = (ca.display(), cert.display(), key.display());
+        let [ca, cert, key] = [&ca, &cert, &key].map(|file| shell::word(file.display()));
         outln!("Options of kvctl for user {name}:\n  --cacert={ca} --cert={cert} --key={key}");
     }
     outln!(

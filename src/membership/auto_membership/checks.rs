@@ -42,8 +42,8 @@ pub(super) fn check_role(lost: &MemberInfo, node: &MemberAddrs) -> Result<(), St
     let added = if lost.node.read_replica { "with" } else { "without" };
     Err(format!(
         "a member with this name was added {added} --read-replica. Next: start this node {added} this \
-         option; to change the role, run `kvctl member remove {}`",
-        node.name
+         option; to change the role, run `{}`",
+        nezha_support::shell::member_remove(&node.name)
     ))
 }
 

@@ -290,8 +290,8 @@ impl AutoMembership {
             let status = self.status(follower).await.map_err(|reason| {
                 format!(
                     "the old member is replaced only while all other voters are alive, and {name} is not \
-                     ({reason}). Next: start {name}; if its data is lost too, run `kvctl member remove \
-                     {name}`"
+                     ({reason}). Next: start {name}; if its data is lost too, run `{}`",
+                    nezha_support::shell::member_remove(name)
                 )
             })?;
             if is_unmarked(&status) {
@@ -299,8 +299,8 @@ impl AutoMembership {
             }
             Err(format!(
                 "the old member is not replaced while {name} is corrupt. Next: see `kvctl status`; restore \
-                 the lost disk, or run `kvctl member remove {}`",
-                lost.node.name
+                 the lost disk, or run `{}`",
+                nezha_support::shell::member_remove(&lost.node.name)
             ))
         });
         join_all(checks).await.into_iter().collect()

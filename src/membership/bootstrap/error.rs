@@ -4,6 +4,7 @@ use thiserror::Error;
 
 use nezha_raft::NodeId;
 use nezha_store::data_dir::DataDirError;
+use nezha_support::shell::{self, word};
 
 /// Error that prevents a node from joining or rejoining its cluster. The messages contain the next step.
 #[derive(Debug, Error)]
@@ -95,8 +96,8 @@ pub enum BootstrapError {
     },
     /// The cluster to join has no member with this name.
     #[error(
-        "{name} is not a member of the cluster; members: {known}. Next: `kvctl member add {name} \
-         --peer-addr {peer} --client-addr {client}{options}`, then start this node again"
+        "{name} is not a member of the cluster; members: {known}. Next: `{}`, then start this node again",
+        member_add(name, peer, client, options)
     )]
     NotAdded {
         /// The `--name` of this node.
@@ -162,11 +163,21 @@ pub enum BootstrapError {
     },
 }
 
+fn member_add(name: &str, peer: &str, client: &str, options: &str) -> String {
+    let options = format!(
+        " --peer-addr {} --client-addr {}{options}",
+        word(peer),
+        word(client)
+    );
+    shell::command("kvctl member add", &word(name), &options)
+}
+
 /// The next step for a node that lost its data.
 fn next_commands(name: &str) -> String {
+    let remove = shell::member_remove(name);
     format!(
         "Next: use the latest data directory of {name}, if it exists. Otherwise keep all data until `kvctl \
-         status` shows a healthy majority without {name}. Then run `kvctl member remove {name}`, then `kvctl \
+         status` shows a healthy majority without {name}. Then run `{remove}`, then `kvctl \
          member add NEWNAME --peer-addr HOST:PORT --client-addr HOST:PORT`, then start kvd with --name \
          NEWNAME, --join PEER_ADDRESS and an empty --data-dir. Without a majority, see \
          docs/operating/recovery.md"

@@ -36,9 +36,9 @@ impl RaftMembership {
         let learner = metrics.members.iter().find(|m| m.id == id && !m.voter);
         if let Some(replica) = learner.filter(|m| m.node.read_replica) {
             let reason = format!(
-                "a read replica is never promoted. Next: stop it, run `kvctl member remove {}`, and add it \
-                 again with an empty data directory and without --read-replica",
-                replica.node.name
+                "a read replica is never promoted. Next: stop it, run `{}`, and add it again with an empty \
+                 data directory and without --read-replica",
+                nezha_support::shell::member_remove(&replica.node.name)
             );
             return Err(AdminError::Refused { reason, lag: None });
         }

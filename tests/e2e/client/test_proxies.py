@@ -56,7 +56,7 @@ def cluster():
             # A snapshot then has several chunks.
             large = cluster.directory / "large"
             large.write_bytes(os.urandom(6 << 20))
-            kvctl(cluster.endpoint(0), "put large", f"@{large}")
+            kvctl(cluster.endpoint(0), "put large --file", str(large))
             yield cluster
         assert other.call("kv/range", {"key": "a"})["header"]["revision"] == "1", "a write has reached the other cluster"
 

@@ -54,8 +54,8 @@ class Cluster(Nezha):
     def kvctl(self, *words, nodes=None, check=True):
         run(KVCTL, f"--endpoints={','.join(self.endpoints(nodes))}", *words, check=check, timeout=900)
 
-    def put(self, key, value):
-        self.kvctl("--timeout=60s", "put", key, value)
+    def put(self, key, *value):
+        self.kvctl("--timeout=60s", "put", key, *value)
 
     def load(self, keys, value_bytes, threads=2):
         settings = [f"-precordcount={keys}", "-pfieldcount=1", f"-pfieldlength={value_bytes}"]
@@ -141,7 +141,7 @@ def changed_byte_in_a_value(cluster):
     # Random bytes are stored uncompressed, so the search below finds them.
     value, source = os.urandom(3000), cluster.directory / "value"
     source.write_bytes(value)
-    cluster.put("key", f"@{source}")
+    cluster.put("key", "--file", str(source))
     # Removes the value from the cache of the log.
     cluster.load(24, 1 << 18)
     follower = cluster.leader_first()[1]

@@ -253,10 +253,10 @@ def test_restore():
 
 
 def test_full_disk():
-    fill = "head -c 4M /dev/urandom >value; for n in {1..99}; do kvctl put app/old/$n @value 2>&1 || break; done"
+    fill = "head -c 4M /dev/urandom >value; for n in {1..99}; do kvctl put app/old/$n --file value 2>&1 || break; done"
     wait_for("a put fails for lack of space", lambda: re.search("no space|disk .*full", admin(fill)), STEP_TIMEOUT)
     recover("a-disk-is-full")
-    wait_for("a put succeeds", lambda: admin("kvctl put app/new @value"), STEP_TIMEOUT)
+    wait_for("a put succeeds", lambda: admin("kvctl put app/new --file value"), STEP_TIMEOUT)
     expect_data()
     expect(RECOVERED == {section for section, commands in RECOVERY.items() if commands}, "recovery.md has untested commands")
 

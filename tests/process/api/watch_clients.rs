@@ -195,8 +195,8 @@ fn kvctl_watch_prints_changes_and_survives_an_outage() {
     // The first command ignores its large input; the last one fails.
     let value = value_of(1, b"large", 3 << 20);
     std::fs::write(cluster.root().join("value"), &value).unwrap();
-    kvctl(&cluster, &["put", "app/ignored", "@value"], 0);
-    kvctl(&cluster, &["put", "app/copied", "@value"], 0);
+    kvctl(&cluster, &["put", "app/ignored", "--file", "value"], 0);
+    kvctl(&cluster, &["put", "app/copied", "--file", "value"], 0);
     let script = "echo $KVCTL_WATCH_REVISION $KVCTL_WATCH_TYPE $KVCTL_WATCH_KEY
         if [ $KVCTL_WATCH_KEY = app/copied ]; then cat > copy; exit 42; fi";
     assert_eq!(

@@ -85,7 +85,7 @@ fn a_slow_connection_carries_large_values() {
             start.elapsed()
         };
         // Without --timeout.
-        let took = kvctl(&["put", "slow", &format!("@{}", file.display())]).await;
+        let took = kvctl(&["put", "slow", "--file", file.to_str().unwrap()]).await;
         assert!(took > Duration::from_secs(6), "{took:?}");
         let copy = format!("{}", file.with_extension("copy").display());
         kvctl(&["get", "slow", "-o", &copy]).await;

@@ -79,10 +79,7 @@ pub(crate) async fn run<D: Driver>(given: &Benchmark, drivers: Vec<D>) -> anyhow
     let driver = drivers.first().context("there is no connection")?.clone();
     let mut prefix = Prefix::new(driver.clone(), &settings.workload.layout, given.args.op_timeout);
     prefix.check_empty().await?;
-    let advice = format!(
-        "delete the records with: {}",
-        prefix.delete_command(&given.endpoints)
-    );
+    let advice = format!("delete the records with: {}", prefix.delete_command(given));
     nezha_support::errln!("if interrupted, {advice}");
 
     let mut rows = Vec::new();

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
+use nezha_support::shell;
 
 use crate::{
+    Benchmark,
     driver::Driver,
     errors::{OpError, error_of_run},
     workload::record::Layout,
@@ -60,13 +62,12 @@ impl<'l, D: Driver> Prefix<'l, D> {
         }
     }
 
-    /// Returns the shell command that deletes the range in the cluster of `endpoints`.
-    pub(super) fn delete_command(&self, endpoints: &[String]) -> String {
-        format!(
-            "kvctl del --prefix '{}:' --endpoints '{}'",
-            self.layout.table.replace('\'', r"'\''"),
-            endpoints.join(",")
-        )
+    /// Returns the shell command that deletes the range in the cluster of `benchmark`.
+    pub(super) fn delete_command(&self, benchmark: &Benchmark) -> String {
+        let endpoints = shell::option("endpoints", &shell::quote(&benchmark.endpoints.join(",")));
+        let prefix = shell::quote(&format!("{}:", self.layout.table));
+        let options = format!(" {endpoints}{}", benchmark.access_args);
+        shell::command("kvctl del --prefix", &prefix, &options)
     }
 }
 

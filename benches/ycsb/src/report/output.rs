@@ -6,6 +6,7 @@ use std::{
 };
 
 use anyhow::Context;
+use nezha_support::console::escape_controls;
 
 use crate::{
     errors::BenchError,
@@ -113,7 +114,8 @@ fn exporter(p: &mut Properties) -> Result<Exporter, BenchError> {
 
 /// A file or stdout. Open it before the run, so that a wrong path does not lose the results.
 pub(crate) struct Sink {
-    name: String,
+    /// `None` for stdout.
+    path: Option<String>,
     writer: BufWriter<Box<dyn Write + Send>>,
 }
 
@@ -132,19 +134,24 @@ impl Sink {
             None => Box::new(std::io::stdout()),
         };
         Ok(Sink {
-            name: path.unwrap_or("stdout").to_owned(),
+            path: path.map(str::to_owned),
             writer: BufWriter::new(writer),
         })
     }
 
-    /// Writes the lines. A closed pipe is no error, so that the run still returns its exit code.
+    /// Writes the lines. A closed or full stdout is no error, so that the run still returns its exit code.
     pub(crate) fn write_lines(mut self, lines: impl IntoIterator<Item = String>) -> anyhow::Result<()> {
         let written = lines
             .into_iter()
-            .try_for_each(|line| writeln!(self.writer, "{line}"));
-        match written.and_then(|()| self.writer.flush()) {
-            Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
-            result => result.with_context(|| format!("cannot write to {}", self.name)),
+            .try_for_each(|line| writeln!(self.writer, "{}", escape_controls(&line)));
+        match (written.and_then(|()| self.writer.flush()), &self.path) {
+            (Ok(()), _) => {}
+            (Err(error), _) if error.kind() == ErrorKind::BrokenPipe => {}
+            (Err(error), None) => {
+                nezha_support::errln!("warning: cannot write the report to stdout: {error}")
+            }
+            (Err(error), Some(path)) => return Err(error).context(format!("cannot write to {path}")),
         }
+        Ok(())
     }
 }

@@ -194,7 +194,7 @@ impl Properties {
 
 /// Reads a text file. The error ends with `advice`.
 pub(crate) fn read_file(path: &Path, advice: &str) -> Result<String, BenchError> {
-    std::fs::read_to_string(path)
+    nezha_client::text::read_file(path)
         .map_err(|error| BenchError::Usage(format!("cannot read {}: {error}; {advice}", path.display())))
 }
 

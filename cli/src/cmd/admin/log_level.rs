@@ -22,7 +22,7 @@ JSON keys: endpoint, level, error.";
 pub struct LogLevelArgs {
     /// New level: error, warn, info, debug, trace, target=level,..., or `default`; omit it to show the
     /// current level
-    level: Option<String>,
+    pub level: Option<String>,
     #[command(flatten)]
     scope: Scope,
 }

@@ -4,6 +4,7 @@ use clap::{Args, Subcommand};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use nezha_api::v1::{Member, MemberAddRequest};
 use nezha_client::MemberRef;
+use nezha_support::shell;
 use serde::Serialize;
 
 use crate::args::Format;
@@ -205,11 +206,11 @@ async fn add(context: &Context, args: AddArgs) -> Result<(), CliError> {
         ("learner", "")
     };
     let start_command = format!(
-        "kvd --name {} --join {} --data-dir DIR --listen-client {} --listen-peer {}{option}",
-        args.name,
-        others.join(","),
-        args.client_addr,
-        args.peer_addr
+        "kvd {} --join {} --data-dir DIR --listen-client {} --listen-peer {}{option}",
+        shell::option("name", &shell::word(&args.name)),
+        shell::word(others.join(",")),
+        shell::word(&args.client_addr),
+        shell::word(&args.peer_addr)
     );
     let format = context.plain_format();
     if matches!(format, Format::Json | Format::Jsonl) {
@@ -225,7 +226,12 @@ async fn add(context: &Context, args: AddArgs) -> Result<(), CliError> {
     }
     let Member { name, id, .. } = &member;
     nezha_support::errln!("if the other members have TLS options or --insecure, {name} needs them too");
-    let promotion = (!member.read_replica).then(|| format!("promote it with: kvctl member promote {name}"));
+    let promote = shell::command(
+        "kvctl member promote",
+        &shell::word(name),
+        &context.connection_args,
+    );
+    let promotion = (!member.read_replica).then(|| format!("promote it with: {promote}"));
     let next_step = |separator| {
         promotion
             .as_ref()

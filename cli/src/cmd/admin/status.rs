@@ -1,13 +1,15 @@
 use clap::Args;
 use nezha_api::v1::StatusResponse;
 use nezha_status::{MemberFault, MemberReport, ProblemKind, Report};
+use nezha_support::console::escape_controls;
 use serde_json::{Value, json};
 
 use super::statuses::fetch_report;
 use crate::args::Format;
 use crate::context::Context;
 use crate::error::{CliError, Exit};
-use crate::output::{cluster_id, format_bytes, format_table, print, print_json, print_json_list};
+use crate::output::{cluster_id, format_bytes, format_table, print_json, print_json_list};
+use crate::stdout::print_raw;
 use crate::terminal::wrap;
 
 const EXAMPLES: &str = "\
@@ -57,7 +59,7 @@ pub async fn run(context: &Context, _args: StatusArgs) -> Result<(), CliError> {
     match format {
         Format::Json => print_json(format, &report_json(&report))?,
         Format::Jsonl => print_json_list(format, &Vec::from_iter(report.members.iter().map(member_json)))?,
-        Format::Simple | Format::Table => print(text(&report, format, context.color).as_bytes())?,
+        Format::Simple | Format::Table => print_raw(text(&report, format, context.color).as_bytes())?,
     }
     let is_inconsistent = |member: &MemberReport| member.has(ProblemKind::Fault(MemberFault::Inconsistency));
     if report.healthy {
@@ -152,7 +154,7 @@ fn text(report: &Report, format: Format, color: bool) -> String {
         (true, false, false) => ("\x1b[31m", "\x1b[0m"),
     };
     let table = format_table(format, &HEADER, report.members.iter().map(row).collect());
-    let mut lines = vec![format!("{start}{}{end}\n{table}", wrap(&report.summary))];
+    let mut lines = vec![table];
     for member in &report.members {
         if let Some(via) = &member.via {
             lines.push(format!(
@@ -170,7 +172,8 @@ fn text(report: &Report, format: Format, color: bool) -> String {
         lines.push(wrap(&format!("Next step for {subject}: {}", problem.advice)) + "\n");
     }
     lines.dedup();
-    lines.concat()
+    let summary = wrap(&escape_controls(&report.summary));
+    format!("{start}{summary}{end}\n{}", escape_controls(&lines.concat()))
 }
 
 fn row(member: &MemberReport) -> Vec<String> {

@@ -71,8 +71,9 @@ pub async fn run(context: &Context, command: AuthCommand) -> Result<(), CliError
 }
 
 async fn can(context: &Context, name: &str, access: &str, key: &str) -> Result<(), CliError> {
-    let bytes = context.key(key)?.into();
-    let found = context.client.can(name, bytes, access == "write").await?;
+    let bytes = context.key(key)?;
+    let key = context.encoding.encode(&bytes);
+    let found = context.client.can(name, bytes.into(), access == "write").await?;
     let (roles, result) = match &found.roles[..] {
         [] => ("no role allows".into(), Err(Exit::ConditionNotMet)),
         [role] => (format!("role {role} allows"), Ok(())),

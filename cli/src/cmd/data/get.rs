@@ -15,6 +15,7 @@ use crate::output::{
     HeaderJson, KeyJson, ValueJson, format_bytes, format_table, print, print_json, print_line,
 };
 use crate::past::PastArgs;
+use crate::stdout::print_raw;
 use crate::terminal::{format_value, is_too_long};
 
 const EXAMPLES: &str = "\
@@ -149,9 +150,9 @@ fn print_value(
         nezha_support::errln!("the value is too long for a terminal: use -o FILE, or a pipe");
         Ok(())
     } else if context.stdout_is_terminal {
-        print_line(&for_terminal(&found.value))
+        print_raw((for_terminal(&found.value) + "\n").as_bytes())
     } else {
-        print(&found.value)
+        print_raw(&found.value)
     }
 }
 

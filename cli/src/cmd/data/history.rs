@@ -7,7 +7,7 @@ use crate::args::Format;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{format_bytes, format_table, lease_id, print, print_json_list};
-use crate::past::PastArgs;
+use crate::past::{PastArgs, last_wins};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -22,7 +22,7 @@ JSON keys of each change: revision, time, deleted, version, value_bytes, lease; 
 
 /// Arguments of `kvctl history`.
 #[derive(Debug, Args)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, mut_arg("revision", last_wins))]
 pub struct HistoryArgs {
     /// Key whose versions to list
     #[arg(allow_negative_numbers = true)]

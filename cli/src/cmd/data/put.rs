@@ -1,4 +1,6 @@
+use std::fs::File;
 use std::io::Read;
+use std::path::PathBuf;
 
 use clap::Args;
 use futures::future::select_ok;
@@ -16,9 +18,9 @@ use crate::output::{HeaderJson, format_bytes, format_table, lease_id, print, pri
 const EXAMPLES: &str = "\
 Examples:
   kvctl put greeting hello
-  kvctl put photo @photo.jpg
+  kvctl put photo --file photo.jpg
   date | kvctl put now -
-  kvctl put -- -key -value
+  kvctl put --literal -- \"$key\" \"$text\"
   kvctl put lock me --if-absent
   kvctl put counter 2 --if-revision 17
   kvctl put session/7 alice --ttl 30s
@@ -37,10 +39,13 @@ pub struct PutArgs {
     /// Key, 1 byte to 8KiB
     #[arg(allow_negative_numbers = true)]
     key: String,
-    /// Value, @FILE to read a file, or - to read stdin
-    #[arg(allow_hyphen_values = true)]
-    value: String,
-    /// Write VALUE literally, even if it is - or starts with @
+    /// Value, or - to read stdin
+    #[arg(allow_hyphen_values = true, required_unless_present = "file")]
+    value: Option<String>,
+    /// Read the value from this file, byte for byte
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["value", "literal"])]
+    file: Option<PathBuf>,
+    /// Write VALUE as it is, even if it is - or starts with @
     #[arg(long)]
     literal: bool,
     /// Attach the key to this lease, so that it is deleted when the lease expires or is revoked
@@ -153,24 +158,27 @@ pub fn condition_not_met(condition: Condition, mod_revision: u64) -> CliError {
 }
 
 fn read_value(args: &PutArgs) -> Result<Vec<u8>, CliError> {
-    if args.literal {
-        return Ok(args.value.clone().into_bytes());
-    }
-    if args.value == "-" {
-        return read_value_from(std::io::stdin().lock(), "stdin");
-    }
-    match args.value.strip_prefix('@') {
-        Some("") => Err(CliError::Usage(
-            "missing file name after @; use --literal to write the value as it is".into(),
-        )),
-        Some(path) => {
-            let file = std::fs::OpenOptions::new()
-                .read(true)
-                .open(path)
-                .map_err(CliError::io(format!("open {path}")))?;
-            read_value_from(file, path)
+    if let Some(path) = &args.file {
+        // As one word, the option could be the text of `kvctl put KEY "$text"`.
+        if std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--file=")) {
+            let text = "write --file FILE as two words to read a file, or put -- before a value like this";
+            return Err(CliError::Usage(text.into()));
         }
-        None => Ok(args.value.clone().into_bytes()),
+        let name = path.display().to_string();
+        let file = File::options()
+            .read(true)
+            .open(path)
+            .map_err(CliError::io(format!("open {name}")))?;
+        return read_value_from(file, &name);
+    }
+    match args.value.as_deref().expect("clap requires a value or a file") {
+        "-" if !args.literal => read_value_from(std::io::stdin().lock(), "stdin"),
+        // Whoever expects curl's @FILE would store the name of the file.
+        text if text.starts_with('@') && !args.literal => Err(CliError::Usage(
+            "the value starts with @: use --file FILE to read a file, or add --literal to write this text"
+                .into(),
+        )),
+        text => Ok(text.into()),
     }
 }
 

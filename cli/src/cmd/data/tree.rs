@@ -6,11 +6,12 @@ use nezha_status::usage::Usage;
 use serde::Serialize;
 use serde_json::json;
 
-use super::scan::Printer;
 use crate::args::{Consistency, Format};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{KeyJson, format_bytes, format_table, print, print_json, progress_bar};
+use crate::printer::Printer;
+use crate::stdout::end_if_stdout_closed;
 
 pub const LS_EXAMPLES: &str = "\
 Examples:
@@ -83,7 +84,8 @@ pub async fn ls(context: &Context, args: LsArgs) -> Result<(), CliError> {
         for child in page {
             printer.key(&child.key, || child_json(context, &child))?;
         }
-        printer.flush()
+        printer.flush()?;
+        end_if_stdout_closed()
     };
     for_each_page(context, args, false, print_page).await?;
     printer.finish()
@@ -111,7 +113,10 @@ pub async fn du(context: &Context, args: DuArgs) -> Result<(), CliError> {
         return print_json(format, &json);
     }
     if children == 1 && largest[0].is_prefix {
-        let prefix = context.encoding.encode(&largest[0].key);
+        let (encoding, mut prefix) = context.encoding.for_shell(&largest[0].key);
+        if encoding != context.encoding {
+            prefix += &format!(" (with --encoding {})", encoding.name());
+        }
         nezha_support::errln!("all keys start with {prefix}; use this prefix to see the next level");
     }
     let row = |size: u64, keys: u64, name: String| {

@@ -29,14 +29,15 @@ whole cluster, it resumes on any endpoint where it left off, or exits with 4 if 
 longer in the history. --timeout limits only the start.
 
 The simple format is one change per line: revision, put or delete, key and value, separated by tabs and
-with unprintable bytes escaped. --prev-value appends the previous value if the key existed.
+with backslashes and unprintable bytes escaped. --prev-value appends the previous value if the key existed.
 JSON keys of a change: revision, type, key, key_encoding; of a put also value, value_encoding,
 create_revision, mod_revision, version, lease (if the key has one); prev (with --prev-value, if the key
 existed; has the keys from value to lease).
 
 --exec runs CMD with `sh -c`, one change at a time. CMD receives the value on stdin, along with the
-environment variables KVCTL_WATCH_REVISION, KVCTL_WATCH_TYPE (put or delete) and KVCTL_WATCH_KEY. If CMD
-fails, kvctl exits with the same code; append `|| true` to keep watching instead.";
+environment variables KVCTL_WATCH_REVISION, KVCTL_WATCH_TYPE (put or delete) and KVCTL_WATCH_KEY, which is
+escaped as in the output. If CMD fails, kvctl exits with the same code; append `|| true` to keep watching
+instead.";
 
 /// Arguments of `kvctl watch`.
 #[derive(Debug, Args)]
@@ -48,6 +49,7 @@ pub struct WatchArgs {
     #[arg(long)]
     exact: bool,
     /// Start at this revision [default: the next revision]
+    #[arg(overrides_with = "from_revision")]
     #[arg(long, visible_alias = "rev", value_name = "N", value_parser = clap::value_parser!(i64).range(1..))]
     from_revision: Option<i64>,
     /// Also print the value before each change

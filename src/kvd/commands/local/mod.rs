@@ -18,7 +18,7 @@ use nezha_api::v1::auth_service_client::AuthServiceClient;
 use nezha_api::v1::kv_service_client::KvServiceClient;
 use nezha_store::data_dir::{DataDir, DataDirError, read_cluster_id};
 use nezha_support::signals::listen;
-use nezha_support::{errln, outln};
+use nezha_support::{errln, outln, shell};
 use nezha_transport::{ClusterCertificates, Dialer, MEMBER_NAME, MemberChannel};
 use nezha_vlog::fs::{OsFs, create_dir_durable};
 use tempfile::TempDir;
@@ -402,7 +402,7 @@ async fn print_guide(options: &LocalOptions, tls: Option<&ClusterCertificates>, 
     errln!("\nThe cluster is ready: {} nodes, {state}. Try:\n", members.len());
     errln!("  export KVCTL_ENDPOINTS={endpoints}");
     for (variable, file) in tls.iter().flat_map(|tls| tls.client_environment()) {
-        errln!("  export {variable}={}", file.display());
+        errln!("  export {variable}={}", shell::word(file.display()));
     }
     errln!("  kvctl put greeting 'hello, world'");
     errln!("  kvctl get greeting");

@@ -1,5 +1,7 @@
 """Tests TLS and logins against members that check them."""
 
+import pathlib
+
 import pytest
 
 import clusters
@@ -37,6 +39,17 @@ def test_a_certificate_identifies_the_user(secure):
         root.put("a", "1")
     with nezha.Client(secure.endpoint(0), timeout=PATIENCE, tls=secure.tls("client")) as stranger, pytest.raises(nezha.Refused):
         stranger.get("a")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_pem_files_from_windows(secure, tmp_path, encoding):
+    ca, cert, key = (pathlib.Path(file).read_text().encode(encoding) for file in secure.certificate("users/root"))
+    # The CA is the second part of a joined file.
+    for name, content in {"ca": cert + ca, "cert": cert, "key": key}.items():
+        (tmp_path / name).write_bytes(content)
+    with nezha.Client(secure.endpoint(0), timeout=PATIENCE, tls=nezha.Tls(tmp_path / "ca", tmp_path / "cert", tmp_path / "key")) as root:
+        root.put("windows", encoding)
+        assert root.get("windows") == encoding.encode()
 
 
 def test_connections_need_tls_and_both_certificates(secure):

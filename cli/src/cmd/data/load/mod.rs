@@ -51,6 +51,7 @@ pub struct LoadArgs {
     /// File with one JSON object per line, or - to read stdin
     file: PathBuf,
     /// Start at this line, to resume an interrupted load
+    #[arg(overrides_with = "from_line")]
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     from_line: u64,
 }

@@ -1,6 +1,6 @@
 //! Parses the output of `kvctl scan -w jsonl` on a dedicated thread.
 
-use std::io::{BufRead, BufReader, Read};
+use std::io::{BufRead, Read};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
@@ -65,7 +65,7 @@ impl Rows {
     pub fn spawn(input: impl Read + Send + 'static, from_line: u64) -> Rows {
         let (sender, queue) = mpsc::channel(PAGE_ROWS_MAX);
         let thread = std::thread::spawn(move || {
-            let mut input = BufReader::with_capacity(64 << 10, input);
+            let mut input = nezha_client::text::stream(input);
             let mut text = Vec::new();
             let memory = Arc::new(Semaphore::new(PAGE_BYTES_MAX));
             for line in 1.. {

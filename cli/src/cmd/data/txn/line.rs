@@ -1,4 +1,5 @@
-//! Splits one line of a transaction into words and quoted strings.
+//! Splits one line of a transaction into words and quoted strings. Only ASCII spaces separate words: a
+//! no-break space belongs to its key, which would otherwise become the two ends of a range.
 
 use crate::encoding::unescape;
 
@@ -19,7 +20,7 @@ impl<'a> Line<'a> {
 
     /// Skips spaces, and returns the rest of the line.
     pub fn rest(&mut self) -> &'a str {
-        let rest = self.text[self.at..].trim_start();
+        let rest = self.text[self.at..].trim_ascii_start();
         self.at = self.text.len() - rest.len();
         rest
     }
@@ -40,12 +41,12 @@ impl<'a> Line<'a> {
         let rest = self.rest();
         if rest.starts_with(['"', '\'']) {
             let string = self.quoted(expected)?;
-            if self.text[self.at..].starts_with(|c: char| !c.is_whitespace()) {
+            if self.text[self.at..].starts_with(|c: char| !c.is_ascii_whitespace()) {
                 return Err(self.error("expected a space after the quotes"));
             }
             return Ok(string);
         }
-        let word = rest.split_whitespace().next().unwrap_or_default();
+        let word = rest.split_ascii_whitespace().next().unwrap_or_default();
         if word.is_empty() {
             return Err(self.error(expected));
         }
@@ -90,7 +91,7 @@ impl<'a> Line<'a> {
 
     /// Skips `word` if it is next.
     pub fn skip_word(&mut self, word: &str) -> bool {
-        let found = self.rest().split_whitespace().next() == Some(word);
+        let found = self.rest().split_ascii_whitespace().next() == Some(word);
         if found {
             self.at += word.len();
         }

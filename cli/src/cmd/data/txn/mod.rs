@@ -15,12 +15,13 @@ use nezha_api::v1::Row;
 use serde::Serialize;
 
 use super::del::hint::print_undo;
-use super::scan::Printer;
 use crate::args::Format;
 use crate::context::Context;
 use crate::encoding::Encoding;
 use crate::error::CliError;
 use crate::output::{HeaderJson, RowJson, metadata, print_json, print_line};
+use crate::printer::Printer;
+use crate::stdout::keep_exit_code;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -28,8 +29,7 @@ Examples:
   kvctl txn --file rename.txn -w json
 
 The input format is the same as for `etcdctl txn`. It consists of three lists separated by blank lines:
-the comparisons, the requests to run if all of them are true, and the requests to run otherwise. Any list
-may be empty:
+the comparisons, the requests to run if all of them are true, and the requests to run otherwise:
   # Rename user/1 to user/2, if user/1 has not changed.
   mod(\"user/1\") = \"17\"
   version(\"user/2\") = \"0\"
@@ -38,6 +38,9 @@ may be empty:
   del user/1
 
   get --prefix user/
+
+A list may be empty. To catch a stray blank line, kvctl changes nothing and exits with 2 if the last list
+has requests, and either there is no comparison, or all are true and their list of requests is empty.
 
 A comparison tests a key's version, create, mod, value or lease with =, !=, < or >. A key that does not
 exist has version 0.
@@ -57,6 +60,10 @@ run. For each deleted prefix or range whose values are still in the history, it 
 stderr.
 JSON keys: succeeded, responses, cluster_id, node_id, term, revision; of a response: request, rows (of get,
 or with --prev-kv), count (with --count-only), deleted (of del).";
+
+/// A stray blank line after the comparisons has the same effect as an empty list on purpose.
+const NO_REQUEST_RAN: &str = "no request has run: the comparisons are true, but the list for that case is \
+    empty. Remove the second blank line after them, or if this is intended, add a request such as `get KEY`";
 
 /// Arguments of `kvctl txn`.
 #[derive(Debug, Args)]
@@ -118,9 +125,9 @@ pub async fn run(context: &Context, args: TxnArgs) -> Result<(), CliError> {
         .progress
         .set("the transaction was not read to its end, and did not run");
     let (name, input) = match &args.file {
-        Some(path) => (path.display().to_string(), std::fs::read_to_string(path)),
+        Some(path) => (path.display().to_string(), nezha_client::text::read_file(path)),
         None if args.interactive || io::stdin().is_terminal() => ("stdin".to_owned(), ask_for_lists()),
-        None => ("stdin".to_owned(), io::read_to_string(io::stdin())),
+        None => ("stdin".to_owned(), nezha_client::text::read(io::stdin())),
     };
     let input = input.map_err(CliError::io(format!("read {name}")))?;
     context.progress.clear();
@@ -128,12 +135,19 @@ pub async fn run(context: &Context, args: TxnArgs) -> Result<(), CliError> {
     let response = context.client.txn(request.clone()).await?;
     context.progress.set("the transaction has run");
     let succeeded = response.succeeded;
+    if succeeded && request.success.is_empty() && !request.failure.is_empty() {
+        return Err(CliError::Usage(format!("{name}: {NO_REQUEST_RAN}")));
+    }
     let revision = response.header.map_or(0, |header| header.revision);
     let requests = if succeeded {
         request.success
     } else {
         request.failure
     };
+    let is_get = |each: &RequestOp| matches!(each.request, Some(Request::RequestRange(_)));
+    if !succeeded || !requests.iter().all(is_get) {
+        keep_exit_code();
+    }
     let pairs = requests.into_iter().zip(response.responses);
     let results = Vec::from_iter(pairs.filter_map(RequestResult::new));
     let ranges = Vec::from_iter(results.iter().filter_map(|result| match &result.summary {
@@ -152,11 +166,7 @@ pub async fn run(context: &Context, args: TxnArgs) -> Result<(), CliError> {
             };
             print_json(format, &json)?;
         }
-        Format::Simple | Format::Table => match print_text(context, succeeded, results) {
-            // The exit code must still show a failed comparison.
-            Err(error) if error.is_broken_pipe() => {}
-            printed => printed?,
-        },
+        Format::Simple | Format::Table => print_text(context, succeeded, results)?,
     }
     print_undo(context, &ranges, revision.cast_unsigned()).await;
     if succeeded {
@@ -178,7 +188,7 @@ fn ask_for_lists() -> io::Result<String> {
             if io::stdin().read_line(&mut input)? == 0 {
                 return Ok(input);
             }
-            if input[start..].trim().is_empty() {
+            if input[start..].trim_ascii().is_empty() {
                 break;
             }
         }

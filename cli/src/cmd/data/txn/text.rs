@@ -13,6 +13,10 @@ pub fn parse(text: &str) -> Result<TxnRequest, String> {
     let mut lists_ended = 0;
     for (text, number) in text.lines().zip(1..) {
         let mut line = Line::new(number, text);
+        // It would count as a space, and join two lines.
+        if text.trim_ascii_end().contains('\r') {
+            return Err(line.error("expected lines that end with LF or CRLF, but found a lone CR"));
+        }
         if line.rest().is_empty() {
             lists_ended += 1;
             continue;
@@ -23,6 +27,12 @@ pub fn parse(text: &str) -> Result<TxnRequest, String> {
         match lists_ended {
             0 => txn.compare.push(comparison(&mut line)?),
             1 => txn.success.push(request::parse(&mut line)?),
+            2 if txn.compare.is_empty() => {
+                return Err(line.error(
+                    "this request would never run, because the transaction has no comparison; remove the \
+                     blank line that has moved it to the last list",
+                ));
+            }
             2 => txn.failure.push(request::parse(&mut line)?),
             _ => {
                 return Err(line.error("expected the end of the input: a blank line has ended the last list"));
@@ -71,7 +81,7 @@ fn operand(target: CompareTarget, value: Vec<u8>) -> Result<TargetUnion, &'stati
 
 fn comparison(line: &mut Line) -> Result<Compare, String> {
     let name = line.rest().split('(').next().unwrap_or_default();
-    let Some(target) = target(name.trim_end()) else {
+    let Some(target) = target(name.trim_ascii_end()) else {
         return Err(line.error("expected a comparison, such as mod(\"key\") = \"5\", or a blank line"));
     };
     line.expect(name)?;
@@ -184,7 +194,8 @@ mod tests {
 
     #[test]
     fn every_request_is_parsed() {
-        let text = "
+        let text = "mod('k') = 1
+
             put k v
             put 'a b' \"\" --lease ff
             put --base64 aw== AAE=
@@ -206,7 +217,7 @@ mod tests {
             })
         };
         let requests = |list: Vec<RequestOp>| list.into_iter().filter_map(|request| request.request);
-        assert!(txn.compare.is_empty());
+        assert_eq!(txn.compare.len(), 1);
         assert_eq!(
             requests(txn.success).collect::<Vec<_>>(),
             [
@@ -271,6 +282,15 @@ mod tests {
             ("\ndel '' k", "line 2, column 9: add --all"),
             ("\nget k --limit=x", "line 2, column 7: expected a number"),
             ("\nget a b c", "line 2, column 9: expected the end of the line"),
+            ("\n\nput k v", "line 3, column 1: this request would never run"),
+            (
+                "\nput a v\n \nput k v",
+                "line 4, column 1: this request would never run",
+            ),
+            (
+                "# a\r\rput k v\r",
+                "line 1, column 1: expected lines that end with LF",
+            ),
             ("\n\n\nget k", "line 4, column 1: expected the end of the input"),
         ];
         for (text, expected) in cases {
