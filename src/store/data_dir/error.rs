@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use nezha_support::shell;
 use thiserror::Error;
 
 /// The next step for a node that lost its data, for error messages. Its directory may be the last copy.
@@ -81,8 +82,8 @@ pub enum DataDirError {
         found: String,
     },
     /// The directory belongs to another node.
-    #[error("{} belongs to node {found} (id {found_id}), not to {wanted}. Next: start with --name {found}, \
-             or choose the data directory of {wanted}", dir.display())]
+    #[error("{} belongs to node {found} (id {found_id}), not to {wanted}. Next: start with {}, or choose \
+             the data directory of {wanted}", dir.display(), shell::option("name", found))]
     OtherNode {
         /// The data directory of the other node.
         dir: PathBuf,
@@ -111,7 +112,7 @@ pub enum DataDirError {
         "{0}/member was deleted, which erases a member of etcd, but Nezha has its data in other files; \
          nothing was changed. Next: to keep its data, run `rm -df {0}/member && touch {0}/member`; to erase \
          this member when `kvctl status` shows a healthy majority without it, run `cd {0} && {ERASE}`",
-        dir.display()
+        shell::word(dir.display())
     )]
     Erased {
         /// The data directory that lacks the file `member`.
@@ -122,7 +123,7 @@ pub enum DataDirError {
         "this member has formed a new, empty cluster, but the etcd at {urls} has it as a member, and may \
          have the data. Next: if that etcd has a healthy majority, run `cd {0} && {ERASE} member`, and see \
          docs/migration.md; to keep the new cluster, remove this member from etcd, and delete {0}/ETCD",
-        dir.display()
+        shell::word(dir.display())
     )]
     CalledByEtcd {
         /// The data directory of the new, empty cluster.
@@ -132,8 +133,8 @@ pub enum DataDirError {
     },
     /// `kvd recover` was interrupted.
     #[error(
-        "the recovery of {} was interrupted. Next: run `kvd recover {}` again",
-        dir.display(), dir.display()
+        "the recovery of {} was interrupted. Next: run `{}` again",
+        dir.display(), shell::command("kvd recover", &shell::word(dir.display()), "")
     )]
     Recovering {
         /// The data directory, which is unusable until the recovery has finished.

@@ -29,7 +29,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ),
     ("nezha-connection", "support api transport"),
     ("nezha-raft", "store gc vlog health support api transport"),
-    ("nezha-store", "gc vlog api"),
+    ("nezha-store", "gc vlog support api"),
     ("nezha-gc", "vlog"),
     ("nezha-vlog", ""),
     ("nezha-backup", "vlog support api"),
