@@ -61,6 +61,12 @@ pub enum DecodeError {
     /// The footer is valid, but differs from the groups of its segment.
     #[error("the footer does not match the groups of the segment")]
     FooterMismatch,
+    /// The valid part of the newest segment is shorter than its durable mark states.
+    #[error("the log ends here, but it was synced up to offset {durable_len}, so the disk has lost writes")]
+    EndsBeforeMark {
+        /// The length that the mark states.
+        durable_len: u64,
+    },
     /// There are more bytes than the layout describes.
     #[error("{0} unexpected bytes at the end")]
     TrailingBytes(u64),

@@ -12,7 +12,7 @@ use crate::entry::record::{Record, decode_record};
 use crate::error::{DecodeError, Error};
 use crate::format::{
     FooterSummary, FrameHeader, GROUP_HEADER_LEN, GroupHeader, SEGMENT_HEADER_LEN, SUMMARY_LEN,
-    SegmentHeader, VERSION, segment_path,
+    SegmentHeader, VERSION, first_group_offset, segment_path,
 };
 use crate::fs::{File, Fs};
 use crate::ids::{LogId, SegmentId, ValueRef};
@@ -336,7 +336,7 @@ impl Inspector<'_> {
         content: &mut SegmentContent,
     ) -> Result<bool, Error> {
         let mut reader = FrameReader::new(file, id, end);
-        let mut at = SEGMENT_HEADER_LEN;
+        let mut at = first_group_offset(content.has_mark);
         let mut complete = true;
         while at < end {
             let group = match reader.group_header(content.salt, at) {

@@ -23,9 +23,10 @@ pub struct Options {
     /// A group waits only under load: when at least 16 entries are in flight (submitted, but not known to be
     /// committed) and it holds fewer than half of them.
     pub group_wait: Duration,
-    /// After this long without a sync, the writer writes out the queued committed log id. Default 100 ms.
+    /// How long the durable mark and the committed log id wait to share the sync of a group, before they get
+    /// one of their own. It is also the shortest time between two marks. Default 100 ms.
     ///
-    /// The extra group proves to recovery that the one before it, which may hold a client's last write, was
+    /// Both prove to recovery that the groups before them, which may hold a client's last write, were
     /// durable.
     pub idle_wait: Duration,
     /// Groups of at least this many bytes are written with direct I/O. Default 256 KiB, at least 1.
@@ -84,7 +85,7 @@ impl Options {
         self
     }
 
-    /// Sets the time after which an idle log writes the committed log id: [`Options::idle_wait`].
+    /// Sets how long the durable mark and the committed log id wait for a group: [`Options::idle_wait`].
     pub fn with_idle_wait(mut self, wait: Duration) -> Options {
         self.idle_wait = wait;
         self

@@ -104,9 +104,11 @@ impl StateMachine {
         policy: FlushPolicy,
         log: &LogStore,
     ) -> Self {
+        let state = store.reader().index().state();
+        allow_log_formats(&store, state.feature_level);
         Self {
             node_id,
-            recent_writes: Arc::new(RecentWrites::new(&store.reader().index().state())),
+            recent_writes: Arc::new(RecentWrites::new(&state)),
             store,
             applier,
             policy,
@@ -200,6 +202,16 @@ pub(super) fn was_removed(store: &StoreReader, id: NodeId) -> io::Result<bool> {
     Ok(membership.get_node(&id).is_none())
 }
 
+/// Lets the log use the formats that all members support at the feature level `level`.
+fn allow_log_formats(store: &Store, level: u32) {
+    if level >= feature_level::PREPARED_SEGMENTS {
+        store.log().allow_preparation();
+    }
+    if level >= feature_level::V0_6 {
+        store.log().allow_durable_marks();
+    }
+}
+
 /// Applies one batch and sends the results to the responders.
 #[cfg_attr(not(feature = "testing"), expect(unused_mut, reason = "for a planted bug"))]
 async fn apply_batch(
@@ -237,9 +249,7 @@ async fn apply_batch(
     }
     let state = store.reader().index().state();
     machine.recent_writes.advance(&state);
-    if state.feature_level >= feature_level::PREPARED_SEGMENTS {
-        store.log().allow_preparation();
-    }
+    allow_log_formats(store, state.feature_level);
     for (responder, result) in responders.into_iter().zip(results) {
         if let Some(responder) = responder {
             responder.send(result);
@@ -385,7 +395,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let at = meta.last_log_id;
         let install = move || store.install(&staged);
         retry_until_space(&self.store, "install snapshot", install).await?;
-        self.recent_writes.skip_to(&self.store.reader().index().state());
+        let state = self.store.reader().index().state();
+        self.recent_writes.skip_to(&state);
+        allow_log_formats(&self.store, state.feature_level);
         self.applier.publish_snapshot();
         let switch_ms = started.elapsed().as_secs_f64() * 1000.0;
         let store = self.store.clone();

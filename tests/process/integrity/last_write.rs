@@ -4,10 +4,13 @@
 //! write flips in the log of the other follower. After a longer pause before the kill, another group in the
 //! log shows that the write was durable.
 
-use std::time::Duration;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use nezha_jepsen::cluster::programs::{kvd, run};
 use nezha_jepsen::cluster::{Cluster, block_on};
+use nezha_vlog::SegmentId;
+use nezha_vlog::format::{DurableMark, MARK_OFFSET, SegmentHeader, first_group_offset, parse_segment_name};
 
 use crate::harness::random::value_of;
 use crate::integrity::corruption::{find, log_files};
@@ -54,6 +57,65 @@ fn a_member_with_a_corrupt_last_write_does_not_start() {
         });
     }
     cluster.kill_and_check();
+}
+
+#[test]
+fn a_member_whose_disk_has_lost_the_end_of_its_log_does_not_start() {
+    let mut cluster = Cluster::serving(1);
+    let node = &mut cluster.nodes[0];
+    // The first segment is from before the cluster had its feature level.
+    wait_for_log(&node.dir, |segment, _| segment.get() > 1);
+    block_on(node.conn().put_surely("earlier", "kept"));
+    let (path, older) = wait_for_log(&node.dir, |id, bytes| is_marked(id, bytes, b"kept"));
+    block_on(node.conn().put_surely("last", "lost"));
+    let (_, mut bytes) = wait_for_log(&node.dir, |id, bytes| is_marked(id, bytes, b"lost"));
+    node.kill();
+    // Without the mark, this is the log of a member that has never received the last put.
+    let groups = first_group_offset(true) as usize;
+    bytes.splice(groups.., older[groups..].iter().copied());
+    std::fs::write(&path, bytes).unwrap();
+
+    node.start();
+    let (code, log) = node.ends();
+    assert_eq!(code, DATA_CORRUPT, "{log}");
+    for part in [path.to_str().unwrap(), "the disk has lost writes", "Next: "] {
+        assert!(log.contains(part), "{part} is missing:\n{log}");
+    }
+    let args = ["recover", node.dir.to_str().unwrap(), "--accept-loss"];
+    assert_eq!(run(&kvd(), &args[..2], Duration::from_secs(60)).0, DATA_CORRUPT);
+    let (code, _, error) = run(&kvd(), &args, Duration::from_secs(60));
+    assert_eq!(code, 0, "{error}");
+    cluster.start_all();
+    block_on(async {
+        cluster.wait_serving().await;
+        assert_eq!(
+            cluster.nodes[0].conn().get("earlier").await.unwrap().value,
+            "kept"
+        );
+    });
+    cluster.kill_and_check();
+}
+
+/// Waits until the active log segment meets a condition, and returns its path and its content.
+fn wait_for_log(dir: &Path, condition: impl Fn(SegmentId, &[u8]) -> bool) -> (PathBuf, Vec<u8>) {
+    let started = Instant::now();
+    loop {
+        let path = log_files(dir).pop().unwrap();
+        let bytes = std::fs::read(&path).unwrap();
+        if condition(parse_segment_name(path.file_name().unwrap()).unwrap(), &bytes) {
+            return (path, bytes);
+        }
+        assert!(started.elapsed() < Duration::from_secs(60), "{}", path.display());
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// Whether the durable mark of a segment covers `value`.
+fn is_marked(segment: SegmentId, bytes: &[u8], value: &[u8]) -> bool {
+    let salt = SegmentHeader::decode(bytes, segment).unwrap().salt;
+    let mark = DurableMark::decode(&bytes[MARK_OFFSET as usize..], segment, salt);
+    let marked = mark.ok().and_then(|mark| bytes.get(..mark.durable_len as usize));
+    marked.is_some_and(|marked| marked.windows(value.len()).any(|window| window == value))
 }
 
 #[test]

@@ -1,10 +1,10 @@
 //! The log's file format.
 //!
-//! The log is a sequence of segment files named `<id as 16 hex digits>.log`. Each consists of a header, one
-//! group for every sync, and a footer once the segment is sealed:
+//! The log is a sequence of segment files named `<id as 16 hex digits>.log`. Each consists of a header, a
+//! durable mark, one group for every sync, and a footer once the segment is sealed:
 //!
 //! ```text
-//! segment  =  header  group*  [footer]
+//! segment  =  header  [durable mark]  group*  [footer]
 //! group    =  header  frame+  trailer
 //! frame    =  header  [membership | command]
 //! command  =  header  [request]  value record*
@@ -17,6 +17,8 @@
 //! Every segment starts at format version 4. The writer raises that in place when it uses a feature that
 //! older releases would mistake for corruption, and the versions are otherwise identical:
 //!
+//! - It adds 4 to a segment that is still empty, to give it a durable mark. The groups then start at offset
+//!   8192 instead of right after the header.
 //! - It adds 1 before it writes zeros after the last group, which makes a **prepared segment**. Closing the
 //!   log removes the zeros and subtracts 1 again.
 //! - It adds 2 with the first compressed value.
@@ -24,7 +26,7 @@
 //! **Segment header**, 160 bytes. The first 16 bytes have the same meaning in every version.
 //! ```text
 //!   0   8  magic "NEZHALOG"
-//!   8   4  format version, 4 to 7
+//!   8   4  format version, 4 to 11
 //!  12   4  crc32 of bytes 0..12
 //!  16   8  segment id
 //!  24   8  id of the previous segment, 0 if there is none
@@ -47,6 +49,14 @@
 //! ```
 //! Log indexes are at most 2^64 - 2.
 //!
+//! **Durable mark**, at offset 4096. It is overwritten in place, so it shares its 4 KiB block with nothing
+//! else. Readers ignore an invalid mark, and the zeros around it.
+//! ```text
+//!   0   4  magic "NZDM"
+//!   4   8  segment id
+//!  12   8  durable length: all bytes below this offset were synced before the mark was written
+//!  20   4  crc32 of the salt and bytes 0..20
+//! ```
 //! **Group**: a 48-byte header, the frames that one sync covers, and the trailer "NZGE". Every trailer byte
 //! has several bits set, so that a single bit flip cannot make the group's last sector look lost.
 //! ```text
@@ -118,6 +128,7 @@
 //!          208   8  magic "NEZHAEND"
 //! ```
 
+mod durable_mark;
 mod fields;
 mod footer;
 mod frame_header;
@@ -128,6 +139,7 @@ mod segment_header;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
+pub use durable_mark::DurableMark;
 pub(crate) use fields::expect_equal;
 pub use footer::{Footer, FooterSummary};
 pub use frame_header::{FrameCrc, FrameHeader, FrameKind};
@@ -142,10 +154,14 @@ pub const BASE_VERSION: u32 = 4;
 pub const PREPARED_BIT: u32 = 1;
 /// Bit in the format version of a segment with compressed values.
 pub const COMPRESSED_BIT: u32 = 2;
-/// Highest format version that this build reads and writes, with both bits set.
-pub const VERSION: u32 = 7;
+/// Format version of a segment with a durable mark, without the two bits.
+pub const MARKED_VERSION: u32 = 8;
+/// Highest format version that this build reads and writes.
+pub const VERSION: u32 = MARKED_VERSION | PREPARED_BIT | COMPRESSED_BIT;
 /// Magic number at the start of a segment.
 pub const SEGMENT_MAGIC: [u8; 8] = *b"NEZHALOG";
+/// Magic number at the start of a durable mark.
+pub const MARK_MAGIC: [u8; 4] = *b"NZDM";
 /// Magic number at the start of a group.
 pub const GROUP_MAGIC: [u8; 4] = *b"NZGR";
 /// Magic number at the end of a group.
@@ -156,6 +172,10 @@ pub const FOOTER_MAGIC: [u8; 8] = *b"NEZHAFTR";
 pub const END_MAGIC: [u8; 8] = *b"NEZHAEND";
 /// Length of a segment header in bytes.
 pub const SEGMENT_HEADER_LEN: u64 = 160;
+/// Offset of the durable mark's block in a segment, in bytes.
+pub const MARK_OFFSET: u64 = 4096;
+/// Length of the durable mark's block in bytes.
+pub const MARK_LEN: u64 = 4096;
 /// Length of a group header in bytes.
 pub const GROUP_HEADER_LEN: u64 = 48;
 /// Length of a group trailer in bytes.
@@ -181,6 +201,15 @@ pub const BODY_LEN_MAX: u64 = (64 << 20) + (64 << 10);
 pub const APPEND_LEN_MAX: u64 = 1 << 30;
 /// Largest log index, chosen so that the next index still fits into 64 bits.
 pub const INDEX_MAX: u64 = u64::MAX - 1;
+
+/// Returns the offset of the first group in a segment with or without a durable mark.
+pub fn first_group_offset(has_mark: bool) -> u64 {
+    if has_mark {
+        MARK_OFFSET + MARK_LEN
+    } else {
+        SEGMENT_HEADER_LEN
+    }
+}
 
 /// Returns the path of a log segment.
 pub fn segment_path(dir: &Path, segment: SegmentId) -> PathBuf {

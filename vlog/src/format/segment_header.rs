@@ -4,7 +4,7 @@
 use bytes::BufMut;
 
 use super::fields::{Fields, check_crc, expect_equal, forbid, put_hard_state};
-use super::{BASE_VERSION, PREPARED_BIT, SEGMENT_HEADER_LEN, SEGMENT_MAGIC, VERSION};
+use super::{BASE_VERSION, MARKED_VERSION, PREPARED_BIT, SEGMENT_HEADER_LEN, SEGMENT_MAGIC, VERSION};
 use crate::error::DecodeError;
 use crate::ids::SegmentId;
 use crate::log::hard_state::HardState;
@@ -21,6 +21,8 @@ pub struct SegmentHeader {
     /// A random number included in the checksums of group headers and the footer, so that a client cannot
     /// forge either inside a value.
     pub salt: u32,
+    /// Whether the segment has a durable mark, according to its format version.
+    pub has_mark: bool,
 }
 
 impl SegmentHeader {
@@ -48,7 +50,12 @@ impl SegmentHeader {
 
     /// Encodes the header of a new segment.
     pub fn encode(&self) -> Vec<u8> {
-        let mut out = encode_version(BASE_VERSION);
+        let version = if self.has_mark {
+            MARKED_VERSION
+        } else {
+            BASE_VERSION
+        };
+        let mut out = encode_version(version);
         out.put_u64_le(self.segment.get());
         out.put_u64_le(self.previous.map_or(0, SegmentId::get));
         put_hard_state(&mut out, &self.hard_state);
@@ -96,6 +103,7 @@ impl SegmentHeader {
             previous,
             hard_state: hard_state?,
             salt,
+            has_mark: version >= MARKED_VERSION,
         })
     }
 }

@@ -16,7 +16,7 @@ use crate::write::write_queue::{Submission, run_callbacks};
 pub(crate) enum Wakeup {
     /// The next group is ready, or the log is poisoned.
     Group,
-    /// The log is idle, and a write is queued that needs no sync.
+    /// The log is idle, and the durable mark is overdue or a write is queued that needs no sync.
     Idle,
     Closed,
 }
@@ -33,6 +33,7 @@ pub(crate) struct LogInner {
     writer_wakeup: Condvar,
     durable_seq: AtomicU64,
     is_preparation_allowed: AtomicBool,
+    are_marks_allowed: AtomicBool,
     /// Length at which the writer seals a segment; at most [`Options::segment_bytes`].
     segment_bytes: AtomicU64,
     pub(crate) files: SegmentFiles,
@@ -42,6 +43,7 @@ pub(crate) struct LogInner {
 impl LogInner {
     pub(crate) fn new(state: LogState, files: SegmentFiles, options: Options) -> LogInner {
         LogInner {
+            are_marks_allowed: AtomicBool::new(state.active.has_mark),
             state: Mutex::new(state),
             writer_wakeup: Condvar::new(),
             durable_seq: AtomicU64::new(0),
@@ -100,11 +102,21 @@ impl LogInner {
         self.is_preparation_allowed.load(Ordering::Relaxed)
     }
 
+    /// Returns whether this call has allowed them.
+    pub(crate) fn allow_marks(&self) -> bool {
+        !self.are_marks_allowed.swap(true, Ordering::Relaxed)
+    }
+
+    pub(crate) fn are_marks_allowed(&self) -> bool {
+        self.are_marks_allowed.load(Ordering::Relaxed)
+    }
+
     /// Blocks until a sync is requested, and then, for `group_wait` at most, until the group is large enough.
-    /// Without a request, blocks until the log is idle and a write is queued.
-    pub(crate) fn wait_for_group(&self) -> Wakeup {
+    /// Without a request, blocks until a queued write, or the mark for a write that was synced at
+    /// `unmarked_since`, has waited for `idle_wait`.
+    pub(crate) fn wait_for_group(&self, unmarked_since: Option<Instant>) -> Wakeup {
         let mut state = self.state();
-        let mut idle_since = Instant::now();
+        let mut idle_since = unmarked_since.unwrap_or_else(Instant::now);
         let mut requested = None;
         while !state.closed && state.poison.is_none() {
             let left = if state.queue.needs_sync() {
@@ -120,7 +132,7 @@ impl LogInner {
             if !left.is_zero() {
                 let woken = self.writer_wakeup.wait_timeout(state, left);
                 state = woken.expect(NOT_POISONED).0;
-            } else if state.queue.is_empty() {
+            } else if state.queue.is_empty() && unmarked_since.is_none() {
                 state.is_writer_asleep = true;
                 state = self.writer_wakeup.wait(state).expect(NOT_POISONED);
                 state.is_writer_asleep = false;

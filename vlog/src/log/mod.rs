@@ -139,6 +139,15 @@ impl Log {
         self.shared.allow_preparation();
     }
 
+    /// Gives the log a [durable mark](crate::format) from now on, in a new segment unless the active one is
+    /// empty. This is opt-in because Nezha 0.5 cannot open such a segment.
+    pub fn allow_durable_marks(&self) {
+        if self.shared.allow_marks() {
+            // An idle log must switch too. A log that is closed or poisoned has nothing left to mark.
+            let _ = self.append(Vec::new(), Box::new(|_| {}));
+        }
+    }
+
     /// Deletes sealed segments, oldest first. Skips segments that do not exist.
     ///
     /// The caller must guarantee that no durable index refers to them, and that no reader still holds a

@@ -34,6 +34,8 @@ pub(crate) struct SegmentContent {
     pub(crate) segment: SegmentId,
     /// From the header of the segment.
     pub(crate) salt: u32,
+    /// Whether the segment has a durable mark.
+    pub(crate) has_mark: bool,
     /// Hard state of the whole log after the last applied frame.
     pub(crate) hard_state: HardState,
     /// Index of the first entry in `offsets`; meaningless while it is empty.
@@ -55,6 +57,7 @@ impl SegmentContent {
         SegmentContent {
             segment: header.segment,
             salt: header.salt,
+            has_mark: header.has_mark,
             hard_state: header.hard_state,
             first: 0,
             offsets: Vec::new(),

@@ -9,7 +9,9 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::error::{DecodeError, Error};
-use crate::format::{FooterSummary, SEGMENT_HEADER_LEN, SUMMARY_LEN, SegmentHeader, segment_path};
+use crate::format::{
+    FooterSummary, SEGMENT_HEADER_LEN, SUMMARY_LEN, SegmentHeader, first_group_offset, segment_path,
+};
 use crate::fs::{CachedFile, File, FileCache, Fs};
 use crate::ids::SegmentId;
 
@@ -60,6 +62,8 @@ pub(crate) struct OffsetTable {
     /// Index of the entry that the first offset belongs to.
     pub(crate) first: u64,
     pub(crate) offsets: Vec<u32>,
+    /// Offset of the first group.
+    pub(crate) start: u64,
     /// End of the last group, in bytes from the segment start.
     pub(crate) end: u64,
     /// From the header of the segment.
@@ -151,6 +155,7 @@ impl SegmentFiles {
         let table = Arc::new(OffsetTable {
             first: summary.first,
             offsets,
+            start: first_group_offset(header.has_mark),
             end: summary.offset,
             salt: header.salt,
         });

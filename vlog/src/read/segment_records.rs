@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::error::Error;
-use crate::format::{GROUP_HEADER_LEN, SEGMENT_HEADER_LEN};
+use crate::format::GROUP_HEADER_LEN;
 use crate::fs::File;
 use crate::ids::{SegmentId, ValueRef};
 use crate::log::Log;
@@ -70,7 +70,7 @@ impl Log {
             salt: table.salt,
             reader: FrameReader::new(file.clone(), segment, table.end),
             file,
-            next: SEGMENT_HEADER_LEN,
+            next: table.start,
             prefetched: 0,
             end: table.end,
         })

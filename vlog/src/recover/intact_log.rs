@@ -4,9 +4,9 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::recovery_case::RecoveryCase::{DurableDataCorrupt, LastGroupCorrupt};
+use super::recovery_case::RecoveryCase::{DurableDataCorrupt, EndsBeforeMark, LastGroupCorrupt};
 use crate::error::Error;
-use crate::format::{SEGMENT_HEADER_LEN, SegmentHeader, segment_path};
+use crate::format::{MARK_LEN, MARK_OFFSET, SEGMENT_HEADER_LEN, SegmentHeader, segment_path};
 use crate::fs::Fs;
 use crate::ids::{LogId, SegmentId};
 use crate::read::frame_reader::FrameReader;
@@ -20,7 +20,7 @@ pub struct IntactLog {
     pub segment: SegmentId,
     /// Its end, in bytes from the segment start.
     pub end: u64,
-    /// Whether corrupt bytes follow. They may contain acknowledged writes.
+    /// Whether corrupt or lost bytes follow. They may contain acknowledged writes.
     pub is_corrupt: bool,
 }
 
@@ -42,7 +42,7 @@ impl IntactLog {
         let report = loop {
             match super::dry_run(fs, dir, len_max) {
                 Err(Error::RecoveryFailed {
-                    case: LastGroupCorrupt | DurableDataCorrupt,
+                    case: LastGroupCorrupt | DurableDataCorrupt | EndsBeforeMark,
                     offset,
                     ..
                 }) if offset < len_max => len_max = offset,
@@ -88,7 +88,8 @@ impl IntactLog {
         Ok(keys)
     }
 
-    /// Deletes the corrupt bytes and everything after them. Errors: `Io`. Blocking.
+    /// Deletes the corrupt bytes and everything after them, and erases the durable mark, which may name them.
+    /// Errors: `Io`. Blocking.
     pub fn truncate(&self, fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
         if !self.is_corrupt {
             return Ok(());
@@ -97,6 +98,16 @@ impl IntactLog {
         let file = fs.open_write(&path).map_err(Error::io("open", &path))?;
         file.set_len(self.end)
             .and_then(|()| file.sync_data())
-            .map_err(Error::io("truncate", &path))
+            .map_err(Error::io("truncate", &path))?;
+        // Crash here: the log ends before its mark, so `find` reports the same loss again.
+        let header = file
+            .read_vec_at(SEGMENT_HEADER_LEN as usize, 0)
+            .map_err(Error::io("read", &path))?;
+        if SegmentHeader::decode(&header, self.segment).is_ok_and(|header| header.has_mark) {
+            file.write_all_at(&[0; MARK_LEN as usize], MARK_OFFSET)
+                .and_then(|()| file.sync_data())
+                .map_err(Error::io("erase the durable mark of", &path))?;
+        }
+        Ok(())
     }
 }

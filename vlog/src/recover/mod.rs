@@ -29,6 +29,7 @@
 //! | `PurgedSegmentsMissing` | a segment is missing, and all its entries are purged | noted |
 //! | `LastGroupCorrupt` | the last group is invalid, but no sector of it is lost | error |
 //! | `DurableDataCorrupt` | a corrupt group, frame or record, followed by a valid group, a footer or other bytes | error |
+//! | `EndsBeforeMark` | the valid groups of the newest segment end before its durable mark | error |
 //! | `SegmentHeaderCorrupt` | a corrupt header of a segment that is not the newest, or that is longer than a header | error |
 //! | `FooterCorrupt` | a segment that is not the newest does not end with a valid footer | error |
 //! | `Inconsistent` | valid bytes that contradict earlier ones | error |
@@ -36,13 +37,13 @@
 //! | `UnknownVersion` | a segment has an unknown format version | error |
 //! | `UnexpectedFile` | a file is not a segment | error |
 //!
-//! A crash is not the only cause of a short file or a zeroed sector: a disk that acknowledges syncs too early
-//! leaves the same traces. The caller must therefore report [`RecoveryReport::truncated`] to the operator. In
-//! a prepared segment, a group that is lost completely leaves nothing to report.
+//! A crash is not the only cause of a short file or a zeroed sector: a disk that loses a synced block leaves
+//! the same traces. The [durable mark](crate::format) tells them apart, because it lies in another block and
+//! names only synced bytes. It trails the log by up to [`crate::Options::idle_wait`], so the caller must
+//! still report [`RecoveryReport::truncated`] to the operator.
 //!
-//! A group is known to have been durable if another one follows it, which is why the writer adds a group when
-//! the log becomes idle. Recovery verifies every checksum in the last group, and in the last group that
-//! contains entries.
+//! A group is also known to have been durable if another one follows it. Recovery verifies every checksum in
+//! the last group, and in the last group that contains entries.
 //!
 //! Data that can be read after a restart is not necessarily durable. After a kill or a failed sync, the end
 //! of the log may exist only in the page cache, possibly in pages marked clean. Recovery therefore rewrites
@@ -124,8 +125,8 @@ pub(crate) fn open(fs: &dyn Fs, dir: &Path) -> Result<RecoveredLog, Error> {
     finish(log, newest)
 }
 
-/// Reports what `open` would do if the newest segment had at most `len_max` bytes, without changing anything;
-/// `None` if there is no segment.
+/// Reports what `open` would do if the newest segment and its durable mark were cut back to `len_max` bytes,
+/// without changing anything; `None` if there is no segment.
 pub(crate) fn dry_run(fs: &dyn Fs, dir: &Path, len_max: u64) -> Result<Option<RecoveryReport>, Error> {
     let ids = list_segments(fs, dir)?;
     let mut log = LogBuilder::new(dir);

@@ -5,8 +5,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::log_builder::{LogBuilder, recovery_failed};
-use crate::error::Error;
-use crate::format::{GROUP_HEADER_LEN, GroupHeader, SEGMENT_HEADER_LEN, SegmentHeader, segment_path};
+use crate::error::{DecodeError, Error};
+use crate::format::{
+    DurableMark, GROUP_HEADER_LEN, GroupHeader, MARK_LEN, MARK_OFFSET, SEGMENT_HEADER_LEN, SegmentHeader,
+    first_group_offset, segment_path,
+};
 use crate::fs::{File, Fs};
 use crate::ids::SegmentId;
 use crate::log::segment_content::SegmentContent;
@@ -121,6 +124,7 @@ pub(super) fn recover(fs: &dyn Fs, log: &mut LogBuilder, id: SegmentId) -> Resul
         Scanned::NoHeader => return rewrite_header(fs, log, file, id, len),
         Scanned::Valid(scan, end) => (scan, end),
     };
+    scan.check_mark(&end, u64::MAX)?;
     scan.truncate_and_sync(&end)?;
     let content = scan.content;
     if end.case == RecoveryCase::SealedWithoutSuccessor {
@@ -135,7 +139,8 @@ pub(super) fn recover(fs: &dyn Fs, log: &mut LogBuilder, id: SegmentId) -> Resul
     })
 }
 
-/// Reports what `recover` would do if the file had at most `len_max` bytes, without changing anything.
+/// Reports what `recover` would do if the file and its durable mark were cut back to `len_max` bytes, without
+/// changing anything.
 pub(super) fn dry_run(
     fs: &dyn Fs,
     log: &mut LogBuilder,
@@ -152,14 +157,17 @@ pub(super) fn dry_run(
             end: len,
             ..empty_segment(file, next_header(fs, log, id), no_header_case(len))
         },
-        Scanned::Valid(scan, end) => NewestSegment {
-            file,
-            content: scan.content,
-            end: end.offset,
-            case: end.case,
-            truncated: truncated_tail(id, end.offset, len)
-                .filter(|_| end.case != RecoveryCase::SealedWithoutSuccessor),
-        },
+        Scanned::Valid(scan, end) => {
+            scan.check_mark(&end, len_max)?;
+            NewestSegment {
+                file,
+                content: scan.content,
+                end: end.offset,
+                case: end.case,
+                truncated: truncated_tail(id, end.offset, len)
+                    .filter(|_| end.case != RecoveryCase::SealedWithoutSuccessor),
+            }
+        }
     })
 }
 
@@ -186,6 +194,7 @@ fn next_header(fs: &dyn Fs, log: &LogBuilder, id: SegmentId) -> SegmentHeader {
         previous: log.previous,
         hard_state: log.hard_state.clone(),
         salt: fs.random(),
+        has_mark: false,
     }
 }
 
@@ -258,7 +267,7 @@ impl NewestSegmentScan<'_> {
     /// Reads group after group and applies the frames, up to the end of the valid part.
     fn groups(&mut self) -> Result<ValidEnd, Error> {
         let mut reader = FrameReader::new(self.file.clone(), self.id, self.len);
-        let mut offset = SEGMENT_HEADER_LEN;
+        let mut offset = first_group_offset(self.content.has_mark);
         let mut last_write = 0;
         let mut last_entries = None;
         while offset < self.len {
@@ -321,6 +330,24 @@ impl NewestSegmentScan<'_> {
         Ok(())
     }
 
+    /// Checks that the valid part reaches the durable mark, or `len_max` if that is less.
+    fn check_mark(&self, end: &ValidEnd, len_max: u64) -> Result<(), Error> {
+        if !self.content.has_mark {
+            return Ok(());
+        }
+        // The mark itself may end in zeros, which `self.len` leaves out.
+        let path = segment_path(&self.log.dir, self.id);
+        let file_len = self.file.len().map_err(Error::io("read", &path))?;
+        let bytes = self.read(MARK_OFFSET, file_len.saturating_sub(MARK_OFFSET).min(MARK_LEN))?;
+        match DurableMark::decode(&bytes, self.id, self.content.salt) {
+            Ok(DurableMark { durable_len, .. }) if end.offset < durable_len.min(len_max) => {
+                let failed = recovery_failed(RecoveryCase::EndsBeforeMark, self.id, end.offset);
+                Err(failed(DecodeError::EndsBeforeMark { durable_len }))
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn apply(&mut self, frames: &[Frame]) -> Result<(), Error> {
         for frame in frames {
             let applied = self
@@ -338,7 +365,8 @@ impl NewestSegmentScan<'_> {
             RecoveryCase::SealedWithoutSuccessor => self.len,
             _ => end.offset,
         };
-        if len < self.file.len().map_err(Error::io("read", &path))? {
+        // A crash can also leave the file too short, without the block of its durable mark.
+        if len != self.file.len().map_err(Error::io("read", &path))? {
             self.file.set_len(len).map_err(Error::io("truncate", &path))?;
         }
         // After an earlier failed sync, these pages may be marked clean although the disk does not have them.

@@ -21,6 +21,7 @@ pub enum RecoveryCase {
     PurgedSegmentsMissing,
     LastGroupCorrupt,
     DurableDataCorrupt,
+    EndsBeforeMark,
     SegmentHeaderCorrupt,
     FooterCorrupt,
     Inconsistent,
@@ -31,7 +32,7 @@ pub enum RecoveryCase {
 
 impl RecoveryCase {
     /// All cases, in the order of the table.
-    pub const ALL: [RecoveryCase; 21] = [
+    pub const ALL: [RecoveryCase; 22] = [
         RecoveryCase::NewLog,
         RecoveryCase::CleanEnd,
         RecoveryCase::NewSegmentEmpty,
@@ -47,6 +48,7 @@ impl RecoveryCase {
         RecoveryCase::PurgedSegmentsMissing,
         RecoveryCase::LastGroupCorrupt,
         RecoveryCase::DurableDataCorrupt,
+        RecoveryCase::EndsBeforeMark,
         RecoveryCase::SegmentHeaderCorrupt,
         RecoveryCase::FooterCorrupt,
         RecoveryCase::Inconsistent,

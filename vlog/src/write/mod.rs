@@ -2,6 +2,7 @@
 //! sync.
 
 pub(crate) mod group_builder;
+mod mark_writer;
 mod preparation;
 mod segment_version;
 pub(crate) mod space_wait;

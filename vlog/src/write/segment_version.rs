@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::format::{BASE_VERSION, PREPARED_BIT, SEGMENT_HEADER_LEN, SegmentHeader};
+use crate::format::{MARKED_VERSION, SEGMENT_HEADER_LEN, SegmentHeader, first_group_offset};
 use crate::fs::File;
 
 /// Reads the version; `None` if it is corrupt. Blocking.
@@ -19,8 +19,16 @@ pub(super) fn write(file: &dyn File, version: u32) -> io::Result<()> {
     )
 }
 
-/// Sets `bit` in the version and keeps the other one, without a sync. Blocking.
+/// Sets `bit` in the version and keeps the other one, without a sync. A corrupt version stays corrupt,
+/// because a guess could misstate where the groups start. Blocking.
 pub(super) fn set_bit(file: &dyn File, bit: u32) -> io::Result<()> {
-    // If the version is corrupt, the segment may well have zeros, and recovery must expect them.
-    write(file, read(file)?.unwrap_or(BASE_VERSION | PREPARED_BIT) | bit)
+    read(file)?.map_or(Ok(()), |version| write(file, version | bit))
+}
+
+/// Gives a segment without groups a blank durable mark, without a sync. Blocking.
+pub(super) fn add_mark(file: &dyn File) -> io::Result<()> {
+    // Allocates the block, so that later marks need neither space nor the file system's journal.
+    let zeros = vec![0; (first_group_offset(true) - SEGMENT_HEADER_LEN) as usize];
+    file.write_all_at(&zeros, SEGMENT_HEADER_LEN)?;
+    write(file, MARKED_VERSION)
 }

@@ -114,6 +114,11 @@ impl LogWrite {
         }
     }
 
+    /// Whether somebody waits for the write to be durable.
+    pub(crate) fn needs_sync(&self) -> bool {
+        !matches!(self, LogWrite::Committed(_))
+    }
+
     /// The frame of a write without entries; `None` for entries, barriers and rotations.
     pub(crate) fn control_frame(&self) -> Option<FrameHeader> {
         let (kind, flag, log_id) = match *self {

@@ -6,7 +6,10 @@ use std::time::{Duration, Instant};
 
 use crate::entry::Entry;
 use crate::error::Error;
-use crate::format::{COMPRESSED_BIT, FrameHeader, SEGMENT_HEADER_LEN, SegmentHeader, segment_path};
+use crate::format::{
+    COMPRESSED_BIT, DurableMark, FrameHeader, SEGMENT_HEADER_LEN, SegmentHeader, first_group_offset,
+    segment_path,
+};
 use crate::fs::{File, Preallocation, is_out_of_space};
 use crate::ids::{SegmentId, Seq};
 use crate::log::entry_cache::FrameRef;
@@ -16,6 +19,7 @@ use crate::log::segment_content::SegmentContent;
 use crate::log::segment_files::{Action, OffsetTable, create_segment};
 use crate::options::Options;
 use crate::write::group_builder::{EncodedGroup, GroupBuilder, PushedFrame};
+use crate::write::mark_writer::MarkWriter;
 use crate::write::preparation::{self, Preparation};
 use crate::write::segment_version;
 use crate::write::space_wait::SpaceWait;
@@ -38,6 +42,9 @@ pub struct Writer {
     preparation: Preparation,
     /// Whether this writer has set [`COMPRESSED_BIT`] in the active segment.
     has_compressed_bit: bool,
+    /// Whether the active segment has a durable mark.
+    has_mark: bool,
+    marks: MarkWriter,
     /// A group that could not be written for lack of space.
     postponed: Option<Vec<Submission>>,
     space_wait: SpaceWait,
@@ -66,10 +73,16 @@ struct WrittenFrame {
 
 impl Writer {
     pub(crate) fn new(shared: Arc<LogInner>, file: Arc<dyn File>) -> Writer {
-        let (segment, salt, end) = {
+        let (segment, salt, has_mark, end) = {
             let state = shared.state();
-            (state.active.segment, state.active.salt, state.active_bytes)
+            let active = &state.active;
+            (active.segment, active.salt, active.has_mark, state.active_bytes)
         };
+        let mut marks = MarkWriter::new(shared.options.idle_wait);
+        if has_mark {
+            // Recovery may have kept groups beyond the mark, and Raft may acknowledge them without a write.
+            marks.record_write();
+        }
         Writer {
             shared,
             file,
@@ -79,6 +92,8 @@ impl Writer {
             preallocation: Preallocation::default(),
             preparation: Preparation::default(),
             has_compressed_bit: false,
+            has_mark,
+            marks,
             postponed: None,
             space_wait: SpaceWait::default(),
         }
@@ -102,8 +117,8 @@ impl Writer {
         self.write_next_group(false)
     }
 
-    /// Like `step`, but also writes a group that needs no sync. [`Writer::run`] does this when the log is
-    /// idle: see [`Options::idle_wait`].
+    /// Like `step`, but also writes the durable mark, and a group that needs no sync. [`Writer::run`] does
+    /// this when the log is idle: see [`Options::idle_wait`].
     pub fn flush(&mut self) -> Result<Option<Seq>, Error> {
         self.write_next_group(true)
     }
@@ -113,8 +128,9 @@ impl Writer {
         &self.shared.options
     }
 
-    /// As `step`. With `force` it also writes a group that needs no sync.
+    /// As `step`, or with `force` as `flush`.
     fn write_next_group(&mut self, force: bool) -> Result<Option<Seq>, Error> {
+        let force = force || self.marks.is_overdue();
         let mut group = {
             let mut state = self.shared.state();
             if let Some(poison) = &state.poison {
@@ -123,16 +139,25 @@ impl Writer {
             let postponed = self.postponed.take();
             postponed.unwrap_or_else(|| state.queue.take_group(self.shared.options.group_bytes, force))
         };
-        let Some(last) = group.last() else { return Ok(None) };
+        let Some(last) = group.last() else {
+            if force && let Err(poison) = self.sync_mark() {
+                return Err(self.shared.poison(poison, group));
+            }
+            return Ok(None);
+        };
         let seq = last.seq;
-        match self.write_group(&mut group) {
+        match self.write_group(&mut group, force) {
             Ok(()) => self.space_wait.end(&self.shared),
             Err(GroupError::NoSpace(mut poison)) => {
-                if self.space_wait.must_wait(&self.shared, &group, &mut poison) {
-                    self.postponed = Some(group);
-                    return Ok(None);
+                if !self.space_wait.must_wait(&self.shared, &group, &mut poison) {
+                    return Err(self.shared.poison(poison, group));
                 }
-                return Err(self.shared.poison(poison, group));
+                // The wait may be long, and the mark needs no space.
+                if let Err(poison) = self.sync_mark() {
+                    return Err(self.shared.poison(poison, group));
+                }
+                self.postponed = Some(group);
+                return Ok(None);
             }
             Err(GroupError::Fatal(poison)) => return Err(self.shared.poison(poison, group)),
         }
@@ -150,7 +175,7 @@ impl Writer {
     pub fn run(mut self, mut on_durable: impl FnMut(Seq, Duration)) -> Result<(), Error> {
         loop {
             let wakeup = match self.postponed {
-                None => self.shared.wait_for_group(),
+                None => self.shared.wait_for_group(self.marks.unmarked_since()),
                 // Dropping the writer fails the postponed group with `Closed`.
                 Some(_) if self.shared.state().closed => return Ok(()),
                 Some(_) => {
@@ -173,12 +198,9 @@ impl Writer {
         preparation::undo(self.file.as_ref(), self.end).map_err(Error::io("truncate", &path))
     }
 
-    /// Writes and syncs `group`, and updates the log's state.
-    fn write_group(&mut self, group: &mut [Submission]) -> Result<(), GroupError> {
-        let is_due = |each: &Submission| matches!(each.write, LogWrite::Rotate(bytes) if self.end >= bytes);
-        if self.end >= self.shared.segment_bytes() || group.iter().any(is_due) {
-            self.rotate()?;
-        }
+    /// Writes and syncs `group`, and updates the log's state. `force` also writes a mark that is not due.
+    fn write_group(&mut self, group: &mut [Submission], force: bool) -> Result<(), GroupError> {
+        self.choose_segment(group)?;
         let mut builder = GroupBuilder::new(self.segment, self.salt, self.end);
         let frames = encode_group(group, &mut builder);
         if builder.is_empty() {
@@ -196,6 +218,9 @@ impl Writer {
                 .map_err(|e| self.write_error(Action::Write("write format version of"), &e))?;
             self.has_compressed_bit = true;
         }
+        if force || self.marks.is_due() {
+            self.write_mark().map_err(GroupError::Fatal)?;
+        }
         // Crash here: the group is torn or missing; recovery truncates it. No client has received a
         // response. (I2)
         planted!("ack-before-fsync" => run_callbacks(group, || Ok(())));
@@ -204,7 +229,56 @@ impl Writer {
             .map_err(|e| self.write_error(Action::Sync("sync"), &e))?;
         // Crash here: the group is durable but not acknowledged; recovery keeps it.
         self.end = end;
+        if self.has_mark && group.iter().any(|submission| submission.write.needs_sync()) {
+            self.marks.record_write();
+        }
         self.publish(&frames, end);
+        Ok(())
+    }
+
+    /// Starts a new segment if `group` needs one, and gives it a durable mark if that is allowed.
+    fn choose_segment(&mut self, group: &[Submission]) -> Result<(), GroupError> {
+        let needs_mark = self.shared.are_marks_allowed();
+        // The mark has a fixed place, which only an empty segment still has free.
+        let blocks_mark = needs_mark && !self.has_mark && self.end > SEGMENT_HEADER_LEN;
+        let is_due = |each: &Submission| matches!(each.write, LogWrite::Rotate(bytes) if self.end >= bytes);
+        if blocks_mark || self.end >= self.shared.segment_bytes() || group.iter().any(is_due) {
+            self.rotate()?;
+        }
+        if needs_mark && !self.has_mark {
+            segment_version::add_mark(self.file.as_ref())
+                .map_err(|e| self.write_error(Action::Write("write format version of"), &e))?;
+            // Crash here: the segment has no groups, in either version.
+            self.file
+                .sync_data()
+                .map_err(|e| self.write_error(Action::Sync("sync format version of"), &e))?;
+            self.has_mark = true;
+            self.end = first_group_offset(true);
+            let mut state = self.shared.state();
+            state.active.has_mark = true;
+            state.active_bytes = self.end;
+        }
+        Ok(())
+    }
+
+    /// Writes the durable mark without a sync, unless it already covers every write. Returns whether it did.
+    fn write_mark(&mut self) -> Result<bool, Poison> {
+        let mark = DurableMark {
+            segment: self.segment,
+            durable_len: self.end,
+        };
+        self.marks
+            .write(self.file.as_ref(), &mark, self.salt)
+            .map_err(|e| self.poison_in(self.segment, "write durable mark of", &e))
+    }
+
+    /// Writes the durable mark with a sync of its own.
+    fn sync_mark(&mut self) -> Result<(), Poison> {
+        if self.write_mark()? {
+            self.file
+                .sync_data()
+                .map_err(|e| self.poison_in(self.segment, "sync", &e))?;
+        }
         Ok(())
     }
 
@@ -282,6 +356,7 @@ impl Writer {
             previous: Some(self.segment),
             hard_state,
             salt: self.shared.files.fs.random(),
+            has_mark: false,
         };
         let files = &self.shared.files;
         let file = create_segment(files.fs.as_ref(), &files.dir, &header)
@@ -289,6 +364,7 @@ impl Writer {
         let table = OffsetTable {
             first: footer.summary.first,
             offsets: footer.offsets,
+            start: first_group_offset(self.has_mark),
             end: self.end,
             salt: self.salt,
         };
@@ -304,6 +380,8 @@ impl Writer {
         self.preallocation = Preallocation::default();
         self.preparation = Preparation::default();
         self.has_compressed_bit = false;
+        self.has_mark = false;
+        self.marks.record_footer();
         self.segment = next;
         self.end = SEGMENT_HEADER_LEN;
         Ok(())
@@ -314,15 +392,19 @@ impl Writer {
     }
 
     fn write_error_in(&self, segment: SegmentId, action: Action, error: &io::Error) -> GroupError {
-        let path = segment_path(&self.shared.files.dir, segment);
-        let poison = Poison {
-            kind: error.kind(),
-            reason: format!("cannot {} {}: {error}", action.verb(), path.display()),
-        };
+        let poison = self.poison_in(segment, action.verb(), error);
         if is_out_of_space(error) && matches!(action, Action::Write(_)) {
             GroupError::NoSpace(poison)
         } else {
             GroupError::Fatal(poison)
+        }
+    }
+
+    fn poison_in(&self, segment: SegmentId, verb: &str, error: &io::Error) -> Poison {
+        let path = segment_path(&self.shared.files.dir, segment);
+        Poison {
+            kind: error.kind(),
+            reason: format!("cannot {verb} {}: {error}", path.display()),
         }
     }
 }

@@ -83,6 +83,7 @@ fn recovery_rejects_a_purge_point_without_a_last_log_id() {
             ..HardState::default()
         },
         salt: 0,
+        has_mark: false,
     };
     fs::Fs::remove(&fs, &segment_path(Path::new(DIR), FIRST)).unwrap();
     fs.put(&segment_path(Path::new(DIR), header.segment), &header.encode());
@@ -149,6 +150,7 @@ fn recovery_rejects_a_segment_that_does_not_follow_the_existing_one() {
         previous: None,
         hard_state: HardState::default(),
         salt: 0,
+        has_mark: false,
     };
     fs.put(&segment_path(Path::new(DIR), header.segment), &header.encode());
     let error = open(&fs).unwrap_err();

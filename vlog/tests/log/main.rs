@@ -10,6 +10,7 @@ mod concurrency;
 mod contradictions;
 mod corruption_sweep;
 mod crash_model;
+mod durable_mark;
 mod full_disk;
 mod golden;
 mod group_commit;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use nezha_vlog::format::{SegmentHeader, VERSION, segment_path};
+use nezha_vlog::format::{SegmentHeader, VERSION, first_group_offset, segment_path};
 use nezha_vlog::fs::{CrashFs, Fs};
 use nezha_vlog::inspect::{self, Item};
 use nezha_vlog::{Error, Log, LogId, RecoveryCase, SegmentId, SegmentInfo};
@@ -25,6 +25,9 @@ pub fn check_corruption(history: &mut History) {
     puts_of_sealed_segments(history, sealed, &items);
     durable_data_corrupt(history, newest.id, &items);
     last_group_corrupt(history, newest.id, &items);
+    if history.marks {
+        end_lost(history, newest);
+    }
     for header in sealed
         .iter()
         .map(|segment| segment.id)
@@ -135,6 +138,16 @@ fn last_group_corrupt(history: &mut History, newest: SegmentId, items: &[Item]) 
     }
 }
 
+/// The newest segment has lost some of its acknowledged bytes, which looks like an unfinished write.
+fn end_lost(history: &mut History, newest: &SegmentInfo) {
+    let len = history.rng.random_range(first_group_offset(true)..newest.bytes);
+    fails_with(history, RecoveryCase::EndsBeforeMark, |fs, at| {
+        let bytes = fs.get(&at(newest.id)).expect("exists");
+        fs.put(&at(newest.id), &bytes[..len as usize]);
+        true
+    });
+}
+
 fn unknown_version(history: &mut History, segment: SegmentId) {
     fails_with(history, RecoveryCase::UnknownVersion, |fs, at| {
         let mut bytes = fs.get(&at(segment)).expect("exists");
@@ -165,8 +178,15 @@ fn inconsistent(history: &mut History, newest: SegmentId) {
 /// A sealed segment is missing: an error, unless all its entries are purged.
 fn missing(history: &mut History, sealed: &[SegmentInfo], purged: Option<LogId>) {
     for segment in sealed {
+        // Without entries of its own, a segment might as well have held those before it.
+        let last_before = || {
+            let bytes = history.fs.get(&segment_path(&history.dir, segment.id));
+            let header = SegmentHeader::decode(&bytes.expect("exists"), segment.id);
+            header.expect("valid").hard_state.last
+        };
         let all_purged = segment
             .max_entry
+            .or_else(last_before)
             .is_none_or(|max| purged.is_some_and(|purged| max.index <= purged.index));
         let remove = |fs: &CrashFs| fs.remove(&segment_path(&history.dir, segment.id)).is_ok();
         if all_purged {

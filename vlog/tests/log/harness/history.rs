@@ -4,8 +4,10 @@ mod crash;
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use bytes::Bytes;
+use nezha_vlog::format::first_group_offset;
 use nezha_vlog::fs::CrashFs;
 use nezha_vlog::{
     Codec, Command, Entry, Error, Log, LogId, Options, Payload, Seq, SyncCallback, Vote, Writer,
@@ -35,6 +37,8 @@ pub struct History {
     pub options: Options,
     /// Whether the log may prepare its segments.
     prepares: bool,
+    /// Whether the log may have durable marks.
+    pub marks: bool,
     log: Option<(Log, Writer)>,
     acks: Acks,
     /// The log after all acknowledged submissions.
@@ -71,8 +75,12 @@ pub fn run_history(seed: u64) -> Tally {
 impl History {
     fn start(seed: u64) -> History {
         let mut rng = StdRng::seed_from_u64(seed);
+        let marks = rng.random_bool(0.5);
         let options = Options::default()
-            .with_segment_bytes(rng.random_range(4 << 10..24 << 10))
+            .with_segment_bytes(first_group_offset(marks) + rng.random_range(4 << 10..24 << 10))
+            // A mark with every group, or with few of them. Any other value would make the history depend on
+            // the clock.
+            .with_idle_wait([Duration::ZERO, Duration::MAX][rng.random_range(0..2)])
             .with_cache_bytes([0, 2 << 10, 1 << 20][rng.random_range(0..3)])
             .with_group_bytes([1, 2 << 10, 64 << 10][rng.random_range(0..3)])
             .with_table_bytes([0, 1 << 20][rng.random_range(0..2)])
@@ -80,6 +88,7 @@ impl History {
             .with_open_files(4);
         let mut history = History {
             prepares: rng.random_bool(0.5),
+            marks,
             rng,
             tally: Tally::default(),
             fs: CrashFs::new(),
@@ -384,6 +393,7 @@ impl History {
     pub fn finish(&mut self) {
         self.append();
         while self.step().expect("no fault is injected").is_some() {}
-        self.log = None;
+        let (_, mut writer) = self.log.take().expect("open");
+        writer.flush().expect("no fault is injected");
     }
 }

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 
+use nezha_vlog::format::{SegmentHeader, segment_path};
 use nezha_vlog::fs::{FsOperation, InjectedError};
 use nezha_vlog::{Error, Log, RecoveryReport, Writer, inspect};
 use rand::RngExt;
 
 use super::super::check::{check_meta, read_all, read_without_values, truncates};
-use super::super::model::Model;
+use super::super::model::{Model, Submission};
 use super::History;
 
 impl History {
@@ -124,6 +125,22 @@ impl History {
             (recovered.last, recovered.committed),
             (self.acked.last, self.acked.committed)
         );
+        self.marks |= self.rng.random_bool(0.02);
+        if self.marks {
+            self.allow_marks();
+        }
+    }
+
+    /// The log submits a barrier of its own unless it has marks already.
+    fn allow_marks(&mut self) {
+        let newest = self.log().active_segment();
+        let bytes = self.fs.get(&segment_path(&self.dir, newest)).expect("exists");
+        let has_mark = SegmentHeader::decode(&bytes, newest).expect("valid").has_mark;
+        self.log().allow_durable_marks();
+        if !has_mark {
+            // Like a rotation, it changes nothing in the model.
+            self.pending.push((self.next_seq(), Submission::Rotate));
+        }
     }
 
     fn open(&self) -> Result<(Log, Writer, RecoveryReport), Error> {
