@@ -241,8 +241,8 @@ pub struct Config {
     #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub tie_breaker: bool,
     /// Add, promote and replace members automatically; set it on all members. A node with an empty data
-    /// directory joins under a new id and replaces the member of the same name. A removed member deletes its
-    /// data and rejoins
+    /// directory joins under a new id and replaces the member of the same name. A removed member sets its
+    /// data aside and rejoins
     #[arg(
         long,
         value_name = "BOOL",

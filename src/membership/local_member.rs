@@ -50,7 +50,7 @@ pub trait ServerHooks: Send + Sync {
     /// missing scrubs. Errors: which voter the replacement of `corrupt` still waits for.
     fn check_scrubbed<'a>(
         &'a self,
-        corrupt: &'a MemberInfo,
+        corrupt: NodeId,
         voters: &'a [&'a MemberInfo],
     ) -> BoxFuture<'a, Result<(), String>>;
 }

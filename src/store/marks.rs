@@ -1,8 +1,8 @@
 //! Marks record a store's known defects: its corrupt files, and any difference from the other replicas.
 //!
 //! A mark is durable, so a restart cannot hide the defect. It stays until its cause is gone:
-//! `store/gc/repair.rs` clears corrupt files, and `tasks/replica_check.rs` clears a difference. An installed
-//! snapshot is a new store, and starts without marks.
+//! `store/gc/repair.rs` clears corrupt files, and a comparison with the other replicas clears a difference.
+//! An installed snapshot is a new store, and starts without marks.
 //!
 //! The same file records the time and result of the last scrub, and where the scrub and the replica
 //! comparison should continue after a restart.
@@ -27,6 +27,8 @@ const FILES_MAX: usize = 1024;
 const NAMED_KEYS_MAX: usize = 10;
 /// Maximum length of a named key in bytes. The status of [`FILES_MAX`] files must fit into a message.
 const NAMED_KEY_BYTES_MAX: usize = 256;
+/// Maximum number of members that the mark of a difference names.
+const NAMED_MEMBERS_MAX: usize = 7;
 /// Maximum length of the key of a position in bytes. A truncated key only repeats some work.
 const POSITION_BYTES_MAX: usize = 128;
 
@@ -119,8 +121,19 @@ pub struct Difference {
     /// True: a majority has other keys, so this replica is wrong. False: it is not known which replica is
     /// wrong.
     pub is_minority: bool,
-    /// The difference and the next step, for operators. At most 1 KiB.
+    /// Whether `kvctl check replicas` has found it. It may then lie in the values, which the background
+    /// comparison does not read, so that comparison cannot change this mark.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_checked: bool,
+    /// The difference and the next step, for operators. At most 2 KiB.
     pub description: String,
+}
+
+impl Difference {
+    /// Lists as many names of members as fit into a description.
+    pub fn list<'a>(names: impl Iterator<Item = &'a str>) -> String {
+        Vec::from_iter(names.take(NAMED_MEMBERS_MAX)).join(", ")
+    }
 }
 
 /// Content of the file MARKS, where paths are relative to the data directory.
@@ -183,12 +196,12 @@ impl Marks {
     }
 
     /// Runs `change`, which returns whether it has added or removed a mark, and writes the file if it is
-    /// outdated.
-    fn change(&self, change: impl FnOnce(&mut MarkList) -> bool) {
+    /// outdated. Returns whether the marks are durable.
+    fn change(&self, change: impl FnOnce(&mut MarkList) -> bool) -> bool {
         let mut is_saved = self.is_saved.lock();
         let mut list = self.list.lock();
         if !change(&mut list) && *is_saved {
-            return;
+            return true;
         }
         self.is_minority.store(list.is_minority(), Ordering::Release);
         let mut stored = list.clone();
@@ -204,6 +217,7 @@ impl Marks {
         *is_saved = written
             .inspect_err(|error| tracing::warn!(%error, "writing the marks failed, retrying"))
             .is_ok();
+        *is_saved
     }
 
     /// Returns the known difference from other replicas.
@@ -216,11 +230,23 @@ impl Marks {
         self.is_minority.load(Ordering::Acquire)
     }
 
+    /// Records the verdict of the background comparison, unless [`Difference::is_checked`] is set.
     pub(crate) fn set_difference(&self, difference: Option<Difference>) {
         self.change(|list| {
+            if list.difference.as_ref().is_some_and(|known| known.is_checked) {
+                return false;
+            }
             list.difference = difference;
             true
         });
+    }
+
+    /// Records the verdict of `kvctl check replicas`. Returns whether it is durable.
+    pub(crate) fn set_checked_difference(&self, difference: Option<Difference>) -> bool {
+        self.change(|list| {
+            list.difference = difference;
+            true
+        })
     }
 
     /// Returns the schedule and the result of the last scrub.

@@ -67,7 +67,7 @@ fn the_first_key_that_differs_is_named() {
         let words = output.words();
         assert_eq!(
             words[0],
-            "The replicas are inconsistent: keys and values of n3 differ from the majority. Stop n3, and \
+            "The replicas are inconsistent: keys and values of n3 differ from the majority. Replace n3: \
              see docs/operating/recovery.md."
         );
         assert_eq!(results(&words), ["majority", "majority", "differs"]);
@@ -103,6 +103,46 @@ fn the_first_key_that_differs_is_named() {
     assert_eq!(keys.code, Some(0), "{keys:?}");
     let outside = nodes[0].run(&["check", "replicas", "--prefix", "key/0"]);
     assert_eq!(outside.code, Some(0), "{outside:?}");
+}
+
+#[test]
+fn only_a_majority_marks_and_only_a_whole_comparison_clears() {
+    let nodes = equal_members(3);
+    let check = |options: &[&str], code, marked: [bool; 3]| {
+        let output = nodes[1].run(&[&["check", "replicas"], options].concat());
+        assert_eq!(output.code, Some(code), "{output:?}");
+        assert_eq!(
+            Vec::from_iter(nodes.iter().map(|node| node.state.lock().is_marked)),
+            marked
+        );
+        output.stderr
+    };
+    corrupt(&nodes[0], "key/31");
+    corrupt(&nodes[1], "key/12");
+    check(&[], 9, [false; 3]);
+
+    nodes[0].state.lock().refuses_marks = true;
+    assert!(check(&["--prefix", "key/3"], 9, [false; 3]).contains("Stop n1"));
+    nodes[0].state.lock().refuses_marks = false;
+    assert!(check(&["--prefix", "key/3"], 9, [true, false, false]).contains("n1 is marked"));
+    check(&["--keys-only"], 0, [true, false, false]);
+    check(&["--prefix", "key/0"], 0, [true, false, false]);
+
+    for node in &nodes {
+        corrupt(node, "key/31");
+        corrupt(node, "key/12");
+    }
+    nodes[0].state.lock().refuses_marks = true;
+    check(&[], 4, [true, false, false]);
+    nodes[0].state.lock().refuses_marks = false;
+    check(&[], 0, [false; 3]);
+
+    // Two marked members do not clear each other against the third.
+    for node in &nodes[..2] {
+        node.state.lock().is_marked = true;
+        corrupt(node, "key/00");
+    }
+    check(&[], 9, [true; 3]);
 }
 
 #[test]

@@ -294,6 +294,9 @@ fn purge_of_each_endpoint() {
     let purged = status["purged_index"].as_u64().unwrap();
     assert!(purged > 2, "{status}");
     partly.is(3, &line(purged));
+    let early = node.run(&["purge", "--index", "1000000"]);
+    early.is(1, "");
+    assert!(early.stderr.contains("has not applied 1000000 yet"), "{early:?}");
 }
 
 #[test]

@@ -248,6 +248,7 @@ fn status_as_json() {
         "bytes_copied": 3_u64 << 30,
         "files_deleted": 21,
         "last_error": "",
+        "run_error": "",
         "space": {
             "state": "normal", "limit_bytes": 1 << 30, "pinned_garbage_bytes": 0, "disk_free_bytes": 0,
             "disk_reserve_bytes": 0, "disk_low": false, "writes_delayed": 0, "writes_rejected": 0,
@@ -389,7 +390,7 @@ fn run_and_wait() {
     let json = node.run(&["gc", "run", "--wait", "-w", "json"]).json();
     let expected = serde_json::json!([{
         "endpoint": node.endpoint, "outcome": "completed", "error": null, "jobs_finished": 2,
-        "bytes_copied": 96 << 20, "files_deleted": 3,
+        "bytes_copied": 96 << 20, "files_deleted": 3, "pinned_bytes": 0,
     }]);
     assert_eq!(json, expected);
     // Nothing to do.
@@ -425,6 +426,42 @@ fn run_with_a_failed_job() {
     assert_eq!(run.json()[0]["outcome"], "failed");
     assert_eq!(run.json()[0]["error"], "7.log is corrupt at offset 4096");
     assert_eq!(run.json()[1]["outcome"], "completed");
+}
+
+#[test]
+fn a_run_that_leaves_work_undone_fails_and_says_how_far_it_got() {
+    let node = Fake::one();
+    let pinned = |reason: &str| GcStatusResponse {
+        pins: vec![GcPin {
+            file: "7.log".into(),
+            bytes: 1 << 20,
+            reason: reason.into(),
+        }],
+        jobs_finished: 9,
+        ..idle()
+    };
+    let no_space = GcStatusResponse {
+        run_error: "no space".into(),
+        ..pinned("log")
+    };
+    for (end, cause) in [
+        (no_space, "failed: no space"),
+        (pinned("corruption"), "failed: 7.log is corrupt"),
+    ] {
+        play(&node, [idle(), end]);
+        let run = node.run(&["gc", "run", "--wait"]);
+        run.is(6, "");
+        assert!(
+            run.stderr.contains("so far 2 jobs finished") && run.stderr.contains(cause),
+            "{run:?}"
+        );
+    }
+    play(&node, [idle(), pinned("log")]);
+    let run = node.run(&["gc", "run", "--wait"]);
+    assert!(
+        run.code == Some(0) && run.text().contains("1MiB still in use"),
+        "{run:?}"
+    );
 }
 
 #[test]
@@ -498,11 +535,7 @@ fn member_becomes_unreachable_during_the_wait() {
 fn member_restarts_during_the_wait() {
     let node = Fake::one();
     node.state.lock().status.uptime_ms = 0;
-    let script = [idle()]
-        .into_iter()
-        .chain((0..6).map(busy))
-        .chain([GcStatusResponse::default()]);
-    play(&node, script);
+    play(&node, [idle(), busy(0), GcStatusResponse::default()]);
     let run = node.run(&["gc", "run", "--wait"]);
     run.is(6, "");
     assert!(run.stderr.contains("restarted: the member restarted"), "{run:?}");

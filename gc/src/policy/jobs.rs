@@ -74,6 +74,8 @@ pub(super) struct Jobs {
     pub(super) next: Option<GcJob>,
     /// No job may copy values until the previous job's inputs are deleted.
     pub(super) is_postponed: bool,
+    /// A client's request would have a job if the disk had more space.
+    pub(super) lacks_space: bool,
     pub(super) stops_running: bool,
     /// The active log segment must be sealed, so that a job can free its garbage or sort it for scans.
     pub(super) seals_log: bool,
@@ -120,6 +122,7 @@ pub(super) fn decide(
     last_search.found_no_garbage &= state.lacks_snapshot_space();
 
     Jobs {
+        lacks_space: job.is_none() && has_requested_work(settings, state, measured),
         next: job,
         is_postponed,
         stops_running: must_stop_running_job(state, measured),
@@ -128,6 +131,16 @@ pub(super) fn decide(
         lacks_needed_job: last_search.lacks_needed_job,
         is_gc_exhausted: state.lacks_snapshot_space() && !can_free_more(settings, state, last_search),
     }
+}
+
+/// Whether a client's request would have a job on a disk of unlimited size.
+fn has_requested_work(settings: &Settings, state: &State, measured: &Measurements) -> bool {
+    if matches!(state.worker.request, None | Some(JobRequest::Automatic)) {
+        return false;
+    }
+    let mut unlimited = measured.clone();
+    unlimited.limits.available_bytes = u64::MAX;
+    choose(settings, state, &state.segments, &unlimited, false).is_some()
 }
 
 /// Full and background jobs free no space until they finish, so they stop when the disk is filling. Sorting

@@ -18,6 +18,7 @@ const MEAN_WRITE_PERIOD: Duration = Duration::from_secs(30);
 const JOB_DECAY: f64 = 0.8;
 
 /// The result of [`measure`].
+#[derive(Clone)]
 pub(super) struct Measurements {
     /// The planner's limits, adjusted to the disk and the history.
     pub(super) limits: Limits,

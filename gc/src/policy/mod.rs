@@ -68,6 +68,8 @@ pub struct Decisions {
     pub job: Option<GcJob>,
     /// There is no job now, but the worker should ask again later instead of concluding that it is done.
     pub is_job_postponed: bool,
+    /// A client's request has work left, but the disk has no space for its next job.
+    pub lacks_job_space: bool,
     /// Seal the active log segment, so that a job can free its garbage or sort it.
     pub seals_log: bool,
     /// Stop the running full or background job. Such a job frees nothing until it finishes, so it must stop
@@ -178,6 +180,7 @@ pub fn decide(settings: &Settings, mut state: State, previous: &Decisions) -> De
     Decisions {
         job: jobs.next.or(sorting.job),
         is_job_postponed: jobs.is_postponed,
+        lacks_job_space: jobs.lacks_space,
         seals_log: jobs.seals_log || sorting.seals_log,
         stops_job: jobs.stops_running,
         pause_ratio: sorting.pause_ratio.unwrap_or(pace.pause_ratio),

@@ -514,3 +514,36 @@ fn a_job_starts_only_if_its_copies_fit() {
     assert_eq!(decide_with(18), (None, 3));
     assert_eq!(decide_with(30), (None, 15));
 }
+
+/// Regression: a manual run that lacked space ended like a complete one.
+#[test]
+fn a_request_without_a_job_is_complete_only_if_space_is_not_the_cause() {
+    let segments = || (1..=10).map(SegmentId::new);
+    let mut run = ManualRun::default();
+    run.extend(segments());
+    let manual = JobRequest::ManualRun(run);
+    let reclaim = JobRequest::Reclaim(segments().collect());
+    for (case, request, live_mib, lacks_space) in [
+        ("garbage", &manual, 5, true),
+        ("garbage", &reclaim, 5, true),
+        ("only sorting", &manual, 10, true),
+        ("nothing to free", &reclaim, 10, false),
+        (
+            "no segments",
+            &JobRequest::ManualRun(ManualRun::default()),
+            5,
+            false,
+        ),
+    ] {
+        let mut state = member(0);
+        state.worker.request = Some(request.clone());
+        state.disk.job_floor_bytes = 30 * MIB;
+        state.usage.live_bytes = 10 * live_mib * MIB;
+        for segment in &mut state.segments {
+            segment.live_bytes = live_mib * MIB;
+        }
+        let decisions = decide(&settings(), state, &Decisions::default());
+        assert!(decisions.job.is_none(), "{case}");
+        assert_eq!(decisions.lacks_job_space, lacks_space, "{case}");
+    }
+}

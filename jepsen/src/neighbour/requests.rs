@@ -135,6 +135,7 @@ pub static REQUESTS: &[Request] = &[
     read("/nezha.v1.MaintenanceService/Scrub", "", UNDECODABLE),
     read("/nezha.v1.MaintenanceService/GcPause", "", UNDECODABLE),
     read("/nezha.v1.MaintenanceService/GcResume", "", UNDECODABLE),
+    read("/nezha.v1.MaintenanceService/Mark", "", UNDECODABLE),
     read("/nezha.v1.MaintenanceService/Purge", "", UNDECODABLE),
     read("/nezha.v1.MaintenanceService/LogLevel", "", EMPTY),
     read("/nezha.v1.MaintenanceService/Clients", "", EMPTY),

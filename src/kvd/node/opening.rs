@@ -74,7 +74,7 @@ pub(super) async fn open_data_dir(
         return Err(NodeError::EtcdData(dir.display().to_string()));
     }
     let exists = fs.exists(&dir).unwrap_or(false);
-    // A removed member needs no free space yet, because it deletes its data when it joins again.
+    // A removed member needs no free space yet, because the leader may let it delete its data.
     let checks_removal = config.auto_membership && exists;
     let space = disk_space(&dir, fs.as_ref())?;
     if let Some(warning) = disk_size_warning(&space) {

@@ -1,8 +1,8 @@
 //! With `--auto-membership`, lets a member replace itself when its index or log is beyond repair.
 //!
 //! A failed node's threads and files cannot be closed safely, so the process re-executes its own program. The
-//! new program asks the leader for a new id, as a removed member would, and keeps the old data until the
-//! leader agrees. The decision is not persisted, so after a restart the member tries its data again.
+//! new program asks the leader for a new id, as a removed member would, and leaves the old data in place
+//! until the leader agrees. The decision is not persisted: after a restart the member tries its data again.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;

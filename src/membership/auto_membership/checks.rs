@@ -1,8 +1,9 @@
-//! The join and replacement checks that depend only on the membership.
+//! The join and replacement checks that need no call to another member.
 
-use nezha_api::peer::Promotion;
+use nezha_api::peer::{self, Promotion};
 
 use nezha_raft::{MemberAddrs, MemberInfo};
+use nezha_vlog::LogId;
 
 /// Whether joins and replacements wait for `member`: it is a voter, or will become one without an operator.
 pub(super) fn is_or_becomes_voter(member: &MemberInfo) -> bool {
@@ -59,10 +60,30 @@ pub(super) fn check_majority(others: &[&MemberInfo]) -> Result<(), String> {
     ))
 }
 
+/// Whether a log with the entry `ours` also had `theirs`, and so all entries before it. Only two entries of
+/// the same leader show this.
+pub(super) fn follows(ours: Option<LogId>, theirs: &peer::LogId) -> bool {
+    ours.is_some_and(|ours| {
+        (ours.term, ours.node) == (theirs.term, theirs.node) && ours.index >= theirs.index
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::changes::tests::member;
+
+    #[test]
+    fn only_an_entry_of_the_same_leader_proves_an_earlier_one() {
+        let theirs = peer::LogId {
+            term: 2,
+            node: 1,
+            index: 10,
+        };
+        let proves = |term, node, index| follows(Some(LogId::new(term, node, index)), &theirs);
+        assert!(proves(2, 1, 10) && proves(2, 1, 50));
+        assert!(!proves(2, 1, 9) && !proves(2, 3, 10) && !proves(3, 1, 50) && !follows(None, &theirs));
+    }
 
     #[test]
     fn the_other_voters_must_be_a_majority_of_the_old_voters() {

@@ -37,7 +37,7 @@ use crate::changes::{MemberChanges, check_node};
 use crate::cluster_size::ClusterSize;
 use crate::local_member::LocalMember;
 use crate::{bootstrap, member_client};
-use checks::{check_address, check_majority, check_no_learner, check_role, is_or_becomes_voter};
+use checks::{check_address, check_majority, check_no_learner, check_role, follows, is_or_becomes_voter};
 
 #[cfg(feature = "testing")]
 mod planted_bugs;
@@ -103,7 +103,7 @@ impl AutoMembership {
             self.check_options(&request).map_err(refused)?;
         }
         self.check_cluster(&request).map_err(refused)?;
-        // The node would delete its old data, which may be the correct copy.
+        // The old data of the node may be the correct copy.
         if let Some(difference) = self.node.store.marks().difference() {
             let leader = &self.node.name;
             return Err(refused(format!(
@@ -120,7 +120,11 @@ impl AutoMembership {
             check_node(others.clone(), &node)?;
             check_role(added, &node).map_err(refused)?;
             self.check_no_identity(&request).await.map_err(refused)?;
-            return Ok(self.join_response(added, &Vec::from_iter(others.filter(|m| is_or_becomes_voter(m)))));
+            let others = Vec::from_iter(others.filter(|m| is_or_becomes_voter(m)));
+            self.check_deletion(&request, added.id, &others)
+                .await
+                .map_err(refused)?;
+            return Ok(self.join_response(&request, added, &others));
         }
         let (lost, others): (Vec<_>, Vec<_>) = members.iter().partition(|m| m.node.name == node.name);
         check_node(others.iter().copied(), &node)?;
@@ -131,6 +135,11 @@ impl AutoMembership {
         if !planted!("replace-two-at-once") {
             check_no_learner(&others).map_err(refused)?;
         }
+        // The incarnation stands in for the id of a member that is already removed.
+        let id = lost.first().map_or(request.incarnation, |lost| lost.id);
+        self.check_deletion(&request, id, &others)
+            .await
+            .map_err(refused)?;
         if let Some(lost) = lost.first() {
             check_address(lost, &node).map_err(refused)?;
             check_role(lost, &node).map_err(refused)?;
@@ -140,7 +149,7 @@ impl AutoMembership {
                 if request.has_data {
                     self.node
                         .server
-                        .check_scrubbed(lost, &others)
+                        .check_scrubbed(lost.id, &others)
                         .await
                         .map_err(refused)?;
                 }
@@ -157,13 +166,49 @@ impl AutoMembership {
             }
         }
         let added = self.changes.add(node, deadline).await?;
-        Ok(self.join_response(&added, &others))
+        Ok(self.join_response(&request, &added, &others))
     }
 
-    fn join_response(&self, added: &MemberInfo, others: &[&MemberInfo]) -> JoinResponse {
+    /// Checks that a node without space for its old data may delete it: the cluster has committed all of its
+    /// entries, and the values of the `voters` are intact. `id` identifies the scrubs that show this.
+    async fn check_deletion(
+        &self,
+        request: &JoinRequest,
+        id: u64,
+        voters: &[&MemberInfo],
+    ) -> Result<(), String> {
+        if !request.lacks_space {
+            return Ok(());
+        }
+        let log = self.node.store.log();
+        let committed = self.node.monitor.metrics().committed;
+        let is_committed = request.last_entry.is_some_and(|last| {
+            let ours = log.log_ids(last.index..last.index.saturating_add(1)).pop();
+            last.index <= committed && follows(ours.or(log.purged()), &last)
+        });
+        if !is_committed {
+            return Err(
+                "the disk of this node has no space for a new copy next to its old data, which may \
+                        have the only copy of a write. Next: enlarge the disk, or stop the node and move its \
+                        data directory to another disk"
+                    .to_owned(),
+            );
+        }
+        self.node.server.check_scrubbed(id, voters).await?;
+        self.check_intact(&request.name, voters).await
+    }
+
+    /// `request` must have passed [`Self::check_deletion`].
+    fn join_response(
+        &self,
+        request: &JoinRequest,
+        added: &MemberInfo,
+        others: &[&MemberInfo],
+    ) -> JoinResponse {
         JoinResponse {
             cluster_id: self.node.cluster_id,
             node_id: added.id,
+            may_delete_data: request.lacks_space,
             other_peer_addrs: others.iter().map(|other| other.node.peer_addr.clone()).collect(),
         }
     }
@@ -274,6 +319,11 @@ impl AutoMembership {
     /// without corruption.
     async fn check_other_voters(&self, lost: &MemberInfo, others: &[&MemberInfo]) -> Result<(), String> {
         check_majority(others)?;
+        self.check_intact(&lost.node.name, others).await
+    }
+
+    /// Checks that the voters besides the member `lost` are alive and without corruption.
+    async fn check_intact(&self, lost: &str, others: &[&MemberInfo]) -> Result<(), String> {
         let health = self.node.monitor.health();
         let corrupt_file = health
             .has(MemberFault::Corruption)
@@ -300,7 +350,7 @@ impl AutoMembership {
             Err(format!(
                 "the old member is not replaced while {name} is corrupt. Next: see `kvctl status`; restore \
                  the lost disk, or run `{}`",
-                nezha_support::shell::member_remove(&lost.node.name)
+                nezha_support::shell::member_remove(lost)
             ))
         });
         join_all(checks).await.into_iter().collect()
@@ -372,7 +422,7 @@ impl AutoMembership {
             check_no_learner(&others).map_err(refused)?;
             self.node
                 .server
-                .check_scrubbed(corrupt, &others)
+                .check_scrubbed(id, &others)
                 .await
                 .map_err(refused)?;
             self.check_other_voters(corrupt, &others).await.map_err(refused)?;

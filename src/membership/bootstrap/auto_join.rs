@@ -17,6 +17,7 @@ use tonic::{Request, Status};
 use super::calls::PeerCaller;
 use super::discovery::{Peer, WAIT_LOG_INTERVAL, addrs_of, configured_peers};
 use super::formation::{Formation, NewNode, Obstacle};
+use super::old_data::OldData;
 use super::{BootstrapError, Established, configured_hash, create_identity, request, stated_others};
 use crate::cluster_size::ClusterSize;
 use crate::start_phase::Phase;
@@ -52,7 +53,7 @@ pub async fn was_removed(caller: &PeerCaller, config: &Config, identity: &Identi
 /// Creates the identity of this node, and makes it durable. Waits for the cluster without a limit, and logs
 /// why.
 ///
-/// `removed` is the identity in `data` if the cluster has removed it. Its data is deleted only after the
+/// `removed` is the identity in `data` if the cluster has removed it. Its data stays in place until the
 /// leader of the same cluster has added this node again.
 ///
 /// Errors: writing the directory failed.
@@ -79,13 +80,18 @@ pub async fn establish(
         peer_addr: config.advertise_peer.clone(),
         client_addr: config.advertise_client.clone(),
         read_replica: config.read_replica,
+        ..JoinRequest::default()
     };
+    let old_data = removed.map(|_| OldData::read(config, data)).transpose()?;
     let mut logged: Option<Instant> = None;
     let joined = loop {
         let mut peers = configured_peers(config);
         let is_complete = scalable_peers(config, size).await.map(|more| peers.extend(more));
         if request.has_data && request.cluster_id == 0 {
             request.cluster_id = recorded_cluster(caller, data, &peers).await.unwrap_or(0);
+        }
+        if let Some(old_data) = &old_data {
+            old_data.describe(&mut request)?;
         }
         let formed = match &formation {
             Some(formation) => Some(formation.attempt(&peers).await),
@@ -131,11 +137,8 @@ pub async fn establish(
         incarnation,
         name: config.name.clone(),
     };
-    if let Some(removed) = removed {
-        tracing::warn!(
-            old_id = removed.node_id,
-            "deleting the data of the removed member"
-        );
+    if let Some(old_data) = old_data {
+        old_data.keep_if_needed(&joined)?;
     }
     if config.restore.restore_from.is_some() {
         tracing::warn!("ignoring --restore-from: the cluster is running");

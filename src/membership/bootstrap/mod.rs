@@ -19,6 +19,7 @@ pub mod etcd_calls;
 mod formation;
 mod handshake;
 mod keyed_tasks;
+mod old_data;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -166,6 +166,8 @@ methods! {
         Relayed, Small, root, |_| Always, changes_member if |_| true;
     GC_RESUME(v1::GcResumeRequest): ["/nezha.v1.MaintenanceService/GcResume"],
         Relayed, Small, root, |_| Always, changes_member if |_| true;
+    MARK(v1::MarkRequest): ["/nezha.v1.MaintenanceService/Mark"],
+        Relayed, Small, root, |_| Always, changes_member if |_| true;
     PURGE(v1::PurgeRequest): ["/nezha.v1.MaintenanceService/Purge"],
         Relayed, Small, root, |_| Always, changes_member if |_| true;
     LOG_LEVEL(v1::LogLevelRequest): ["/nezha.v1.MaintenanceService/LogLevel"],

@@ -53,6 +53,12 @@ impl Readiness {
             self.check_local_read()?;
             return self.wait_known_revision(call.deadline).await;
         }
+        self.wait_acknowledged(call).await
+    }
+
+    /// Waits until this member has applied all acknowledged writes, even if its keys are wrong. Returns its
+    /// revision.
+    pub(crate) async fn wait_acknowledged(&self, call: &CallContext) -> Result<u64, CallError> {
         let mut search = self.search_leader();
         loop {
             let error = match timeout_at(call.deadline, self.raft_reader.read_barrier()).await {

@@ -100,6 +100,7 @@ fn add_unary_methods(all: &mut Handlers<Services>) {
         STATUS => maintenance.status,
         GC_STATUS => maintenance.gc_status,
         HASH => maintenance.hash,
+        MARK => maintenance.mark,
         GC_RUN => maintenance.gc_run,
         SCRUB => maintenance.scrub,
         GC_PAUSE => maintenance.gc_pause,

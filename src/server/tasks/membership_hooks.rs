@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use nezha_api::errors::CallError;
 use nezha_membership::{LocalMember, ServerHooks};
-use nezha_raft::{KnownLeader, MemberInfo};
+use nezha_raft::{KnownLeader, MemberInfo, NodeId};
 use tokio::time::Instant;
 
 use super::scrub::VoterScrubs;
@@ -54,7 +54,7 @@ impl ServerHooks for Hooks {
 
     fn check_scrubbed<'a>(
         &'a self,
-        corrupt: &'a MemberInfo,
+        corrupt: NodeId,
         voters: &'a [&'a MemberInfo],
     ) -> BoxFuture<'a, Result<(), String>> {
         Box::pin(self.scrubs.check(corrupt, voters))

@@ -3,7 +3,8 @@
 //!
 //! The majority hash wins, regardless of who the leader is, and a member only ever marks itself as
 //! inconsistent. It rechecks a range for as long as it differs, and clears its mark only after a full pass in
-//! which it agreed with the majority.
+//! which it agreed with the majority. It reads no values, so it rests while `kvctl check replicas` has marked
+//! this member.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -169,12 +170,7 @@ impl Comparison {
     }
 
     fn difference(&self, is_minority: bool) -> Difference {
-        // The size of a mark is limited.
-        let names: Vec<&str> = self
-            .opponents()
-            .take(7)
-            .map(|other| other.name.as_str())
-            .collect();
+        let names = Difference::list(self.opponents().map(|other| other.name.as_str()));
         let consequence = if is_minority {
             "they are the majority, so this member serves no reads. Next: if `kvctl status` shows that they \
              are healthy, replace this member, see docs/operating/recovery.md"
@@ -182,10 +178,10 @@ impl Comparison {
             "no majority shows which are correct. Next: keep all data directories, start all members, and \
              run `kvctl check replicas`"
         };
-        let names = names.join(", ");
         let index = self.ours.applied_index;
         Difference {
             is_minority,
+            is_checked: false,
             description: format!(
                 "keys, history, leases, alarms or users differ from those of {names} at log index {index}; \
                  {consequence}"
@@ -236,6 +232,9 @@ impl ReplicaCheck {
     /// Compares the next range, and updates the mark. Returns whether the range agrees with the majority.
     async fn check_range(&mut self) -> bool {
         let store = self.store.clone();
+        if store.marks().difference().is_some_and(|known| known.is_checked) {
+            return false;
+        }
         let number = store.super_version().number();
         let Some(comparison) = self.compare().await else {
             return false;

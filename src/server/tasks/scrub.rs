@@ -182,8 +182,8 @@ impl Scrubber {
     }
 }
 
-/// The scrubs that the leader requests before it replaces a corrupt member. That member deletes its data,
-/// which may include the only intact copy of a record.
+/// The scrubs that the leader requests before it replaces a corrupt member. No repair can read its data
+/// afterwards, which may include the only intact copy of a record.
 pub(super) struct VoterScrubs {
     local: Arc<Scrubber>,
     dialer: Dialer,
@@ -203,17 +203,17 @@ impl VoterScrubs {
 
     /// Checks that all `voters` have ended a scrub since the first call for `corrupt`, and starts the missing
     /// ones. The caller must then check their marks.
-    pub(super) async fn check(&self, corrupt: &MemberInfo, voters: &[&MemberInfo]) -> Result<(), String> {
+    pub(super) async fn check(&self, corrupt: NodeId, voters: &[&MemberInfo]) -> Result<(), String> {
         let limit = self.local.raft.timing().outage();
         let checks = voters.iter().map(async |voter| {
-            let state = match tokio::time::timeout(limit, self.has_ended(corrupt.id, voter)).await {
+            let state = match tokio::time::timeout(limit, self.has_ended(corrupt, voter)).await {
                 Ok(Some(true)) => return Ok(()),
                 Ok(Some(false)) => "has not completed it yet",
                 Ok(None) | Err(_) => "does not respond",
             };
             let name = &voter.node.name;
             Err(format!(
-                "a corrupt member is replaced after a scrub of all other voters, and {name} {state}"
+                "a member with data is replaced after a scrub of all other voters, and {name} {state}"
             ))
         });
         join_all(checks).await.into_iter().collect()

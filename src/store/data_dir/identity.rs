@@ -287,12 +287,7 @@ impl DataDir {
     }
 
     fn find_data(&self) -> Result<Option<String>, DataDirError> {
-        let names = self.fs.list(&self.path).map_err(io_error("list", &self.path))?;
-        Ok(names
-            .iter()
-            .filter_map(|name| name.to_str())
-            .find(|name| is_data(name))
-            .map(str::to_owned))
+        Ok(self.names(is_data)?.into_iter().next())
     }
 }
 

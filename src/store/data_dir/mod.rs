@@ -8,6 +8,7 @@
 //!            member     prevents a start of etcd (see etcd)
 //!            ETCD       records that the directory has run under the name etcd
 //!            log/  store-<n>/
+//!            removed-<n>/   the data of a removed member (see kept)
 //! ```
 
 mod checksummed_file;
@@ -16,6 +17,7 @@ mod error;
 mod etcd;
 mod file_budget;
 mod identity;
+mod kept;
 mod lock;
 mod marks_file;
 mod monitored_fs;

@@ -8,6 +8,7 @@ use super::DataDir;
 use super::error::{DataDirError, io_error};
 use super::etcd::{ETCD, MEMBER};
 use super::identity::{IDENTITY, is_data};
+use super::kept::is_kept_folder;
 use super::lock::LOCK;
 
 /// Permissions of the group and of other users.
@@ -22,7 +23,10 @@ impl DataDir {
         let mut has_other_files = false;
         for name in self.fs.list(&self.path).map_err(io_error("list", &self.path))? {
             let text = name.to_string_lossy();
-            if is_data(&text) || [IDENTITY, LOCK, MEMBER, ETCD].contains(&&*text) || text.starts_with("kvd.")
+            if is_data(&text)
+                || is_kept_folder(&text)
+                || [IDENTITY, LOCK, MEMBER, ETCD].contains(&&*text)
+                || text.starts_with("kvd.")
             {
                 let path = self.path.join(&name);
                 restrict_all(&path).map_err(io_error("set the permissions of", &path))?;

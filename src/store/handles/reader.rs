@@ -23,7 +23,7 @@ pub struct StoreReader {
     super_version: ArcSwap<SuperVersion>,
     system: Arc<SystemCache>,
     reader_pins: ReaderPins,
-    /// Notified by [`StoreReader::set_difference`].
+    /// Notified when a difference is set or cleared.
     difference_changed: Notify,
 }
 
@@ -110,7 +110,16 @@ impl StoreReader {
         }
     }
 
-    /// Sets or clears the difference of store `number`, unless a snapshot has replaced it. Blocking.
+    /// Records the verdict of `kvctl check replicas` on the live store, and returns whether it is durable.
+    /// Blocking.
+    pub fn set_checked_difference(&self, difference: Option<Difference>) -> bool {
+        let is_saved = self.marks().set_checked_difference(difference);
+        self.difference_changed.notify_waiters();
+        is_saved
+    }
+
+    /// Records the verdict of the background comparison on store `number`, unless a snapshot has replaced it,
+    /// or its mark [is checked](Difference::is_checked). Blocking.
     pub fn set_difference(&self, number: u64, difference: Option<Difference>) {
         let super_version = self.super_version();
         if super_version.number == number {

@@ -273,6 +273,7 @@ fn marks_survive_a_crash_on_a_full_disk() {
     assert_only_corrupt(&node, &[(key(10), path.clone())]);
     let difference = Some(Difference {
         is_minority: true,
+        is_checked: true,
         description: "other keys".to_owned(),
     });
     let reopen = |fs: CrashFs| {
@@ -291,7 +292,9 @@ fn marks_survive_a_crash_on_a_full_disk() {
     }
     node.store.reader().set_difference(1, difference.clone());
     let marks = reopen(fs.crash(0));
+    marks.set_difference(None);
     assert!(marks.is_minority() && marks.difference() == difference);
+    assert!(marks.set_checked_difference(None) && !marks.is_minority());
     assert_eq!(marks.quarantined(), node.store.reader().marks().quarantined());
 }
 

@@ -288,6 +288,7 @@ fn positions_survive_a_restart_with_a_full_disk() {
     assert_eq!(marks.comparison_start(), vec![u8::MAX; 128]);
     marks.set_difference(Some(Difference {
         is_minority: true,
+        is_checked: false,
         description: String::new(),
     }));
     assert!(marks.comparison_start().is_empty(), "a mark needs a whole pass");

@@ -117,6 +117,7 @@ const VALID: &[Case] = &[
     ("MaintenanceService/GcPause", ROOT, "{}"),
     ("MaintenanceService/GcResume", ROOT, "{}"),
     ("MaintenanceService/Hash", ROOT, r#"{"prefix":"<a/>"}"#),
+    ("MaintenanceService/Mark", ROOT, "{}"),
     ("MaintenanceService/LogLevel", ROOT, "{}"),
     ("MaintenanceService/Clients", ROOT, "{}"),
     ("Maintenance/Alarm", USERS, r#"{"action":"GET"}"#),

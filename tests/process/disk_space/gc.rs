@@ -343,5 +343,11 @@ fn a_successful_job_clears_the_last_error() {
             error.is_empty().then_some(()).ok_or(error)
         })
         .await;
+        assert_ne!(
+            conn.gc_status().await.unwrap().run_error,
+            "",
+            "the run has still failed"
+        );
+        assert_eq!(run(&cluster, 0).await.run_error, "");
     });
 }

@@ -5,7 +5,8 @@
 
 use nezha_api::etcd::kv_client::KvClient;
 use nezha_api::etcd::{RangeRequest, WatchCreateRequest};
-use nezha_api::v1::{Consistency, ScanRequest, StatusResponse};
+use nezha_api::v1::maintenance_service_client::MaintenanceServiceClient;
+use nezha_api::v1::{Consistency, MarkRequest, ScanRequest, StatusResponse};
 use nezha_jepsen::cluster::programs::planted_kvd;
 use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, assert_refused, block_on, eventually, retry};
 use tonic::Code;
@@ -13,6 +14,7 @@ use tonic::Code;
 use crate::api::watches::WatchStream;
 use crate::harness::random::seed;
 use crate::integrity::corruption::{self, find, log_files};
+use crate::integrity::replicas::check_replicas;
 
 /// Starts a member with the key `k`. Its snapshots lack this key.
 async fn start_with_planted_bug() -> Cluster {
@@ -137,6 +139,50 @@ fn a_member_in_the_minority_neither_leads_nor_serves_reads() {
         })
         .await;
         assert_eq!(wrong.get_stale("k").await.unwrap().value, "value");
+    });
+}
+
+#[test]
+fn a_marked_leader_hands_over_and_only_a_comparison_of_values_clears_its_mark() {
+    let mut cluster = Cluster::new(3).steady().start_and_serve();
+    block_on(async {
+        cluster.transfer_leader(0, 0).await;
+        let marked = cluster.nodes[0].conn();
+        marked.put_surely("k", "value").await;
+        // With users, the member confirms each change of its mark with the leader.
+        let (code, _, error) = cluster.nodes[0].kvctl(&["user", "add", "alice", "--no-password"]);
+        assert_eq!(code, 0, "{error}");
+        let mark = MarkRequest {
+            differs: true,
+            majority_ids: vec![2, 3],
+            applied_index: 7,
+        };
+        MaintenanceServiceClient::new(marked.channel())
+            .mark(mark)
+            .await
+            .unwrap();
+        assert_refused(marked.get_stale("k").await, Code::Unavailable, "NOT_READY");
+        eventually("another leader", SERVING_PATIENCE, || async {
+            (cluster.leader().await != 0)
+                .then_some(())
+                .ok_or("the same".to_owned())
+        })
+        .await;
+
+        cluster.nodes[0].kill();
+        cluster.nodes[0].start();
+        wait_status(&cluster, 0, |status| status.ready).await;
+        let check = async |options: &[&str]| {
+            eventually("equal replicas", SERVING_PATIENCE, || async {
+                let (code, output) = check_replicas(&cluster, options);
+                (code == 0).then_some(()).ok_or(output)
+            })
+            .await;
+            cluster.status(0).await.inconsistency
+        };
+        assert!(check(&["--keys-only"]).await.contains("n2, n3 at log index 7"));
+        assert_eq!(check(&[]).await, "");
+        assert_eq!(marked.get_stale("k").await.unwrap().value, "value");
     });
 }
 

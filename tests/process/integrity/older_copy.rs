@@ -9,6 +9,9 @@ use std::process::Command;
 use nezha_jepsen::cluster::{Cluster, block_on, retry};
 use rustix::process::Signal;
 
+use crate::harness::membership::{describe, wait_logged, wait_members};
+use crate::integrity::corruption::{find, log_files};
+
 const REFUSED: i32 = 13;
 const CONFLICT: i32 = 16;
 
@@ -178,29 +181,36 @@ fn a_cluster_whose_members_were_copied_together_starts_from_the_copies() {
     cluster.kill_and_check();
 }
 
-/// The cluster accepts the copy, because no live member has seen the later start. The member that has the
-/// lost write keeps it.
+const LOST: &str = "the only copy";
+
+/// Makes the cluster lose a write that only the first member has, and leaves that member stopped. The cluster
+/// accepts the copy, because no live member has seen the later start.
+async fn lose_a_write(cluster: &mut Cluster) {
+    cluster.nodes[0].conn().put_surely("a", "1").await;
+    cluster.nodes[1].stop();
+    cluster.nodes[2].stop();
+    let old = copy(&cluster.nodes[2].dir);
+    cluster.nodes[2].start();
+    cluster.nodes[0].conn().put_surely("b", LOST).await;
+    cluster.nodes[2].stop();
+    cluster.nodes[0].stop();
+    put_back(&cluster.nodes[2].dir, &old);
+    cluster.nodes[1].start();
+    cluster.nodes[2].start();
+    cluster.nodes[1].conn().put_surely("c", "3").await;
+    assert_eq!(
+        value(cluster, 1, "b").await,
+        None,
+        "the cluster cannot detect this case"
+    );
+}
+
+/// The member that has the lost write keeps it.
 #[test]
 fn a_member_does_not_follow_a_leader_that_lacks_a_committed_entry() {
     let mut cluster = Cluster::serving(3);
     block_on(async {
-        cluster.nodes[0].conn().put_surely("a", "1").await;
-        cluster.nodes[1].stop();
-        cluster.nodes[2].stop();
-        let old = copy(&cluster.nodes[2].dir);
-        cluster.nodes[2].start();
-        cluster.nodes[0].conn().put_surely("b", "2").await;
-        cluster.nodes[2].stop();
-        cluster.nodes[0].stop();
-        put_back(&cluster.nodes[2].dir, &old);
-        cluster.nodes[1].start();
-        cluster.nodes[2].start();
-        cluster.nodes[1].conn().put_surely("c", "3").await;
-        assert_eq!(
-            value(&cluster, 1, "b").await,
-            None,
-            "the cluster cannot detect this case"
-        );
+        lose_a_write(&mut cluster).await;
         cluster.nodes[0].start();
         let (code, log) = cluster.nodes[0].ends();
         assert_eq!(code, CONFLICT, "{log}");
@@ -208,6 +218,34 @@ fn a_member_does_not_follow_a_leader_that_lacks_a_committed_entry() {
             log.contains("is committed here, but the leader has entry T"),
             "{log}"
         );
+        let (code, output) = cluster.nodes[0].check();
+        assert_eq!(code, 0, "{output}");
+    });
+}
+
+#[test]
+fn a_removed_member_keeps_the_only_copy_of_a_write_when_it_joins_again() {
+    let mut cluster = describe(3, 3).start_and_serve();
+    block_on(async {
+        lose_a_write(&mut cluster).await;
+        let other = cluster.nodes[1].conn();
+        retry("the removal", || other.remove_member("m-0")).await;
+        // Without space for the old data, it stays out.
+        cluster.nodes[0]
+            .extra
+            .push("--disk-reserve-bytes=1000000GiB".into());
+        cluster.nodes[0].start();
+        wait_logged(&cluster.nodes[0], "may have the only copy of a write").await;
+        cluster.nodes[0].kill();
+        cluster.nodes[0].extra.pop();
+
+        cluster.nodes[0].start();
+        wait_members(&cluster, "m-0=4 m-1=2 m-2=3").await;
+        let warnings = cluster.status(0).await.warnings;
+        assert!(warnings.concat().contains("removed-1"), "{warnings:?}");
+        cluster.nodes[0].kill();
+        cluster.nodes[0].dir.push("removed-1");
+        assert!(find(&log_files(&cluster.nodes[0].dir), LOST.as_bytes()).is_some());
         let (code, output) = cluster.nodes[0].check();
         assert_eq!(code, 0, "{output}");
     });

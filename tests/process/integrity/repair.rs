@@ -87,6 +87,9 @@ fn flip_file(node: &Node, kind: &str, rng: &mut StdRng) {
     let mut files = Vec::<PathBuf>::new();
     while let Some(dir) = dirs.pop() {
         for path in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
+            if path.to_str().unwrap().contains("/removed-") {
+                continue;
+            }
             if path.is_dir() {
                 dirs.push(path);
             } else if path.to_str().unwrap().contains(kind) && path.metadata().unwrap().len() > 0 {
@@ -303,7 +306,7 @@ fn a_member_with_a_corrupt_identity_replaces_only_data_of_its_cluster() {
         node.start();
         wait_logged(node, "its data may not belong to cluster").await;
         node.kill();
-        assert!(!has_logged(node, "deleting the data"));
+        assert!(!has_logged(node, "the data of the removed member"));
         node.dir = own;
         flip_file(node, "./IDENTITY", &mut rng);
         node.start();

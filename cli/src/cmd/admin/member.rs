@@ -271,7 +271,16 @@ async fn wait_until_caught_up(context: &Context, member: &Member) -> Result<(), 
     let bar = progress_bar(context, &member.name);
     let mut printed = None;
     loop {
-        let (_, members) = context.client.member_list().await?;
+        let (_, members) = match context.client.member_list().await {
+            Err(error) if !context.has_expired() => {
+                let done = format!(
+                    "{} is added with id {}, but its progress is unknown",
+                    member.name, member.id
+                );
+                return Err(CliError::from(error).with_progress(&done));
+            }
+            listed => listed?,
+        };
         let Some(now) = members.iter().find(|other| other.id == member.id) else {
             bar.finish_and_clear();
             nezha_support::errln!("{} was removed before it had caught up", member.name);

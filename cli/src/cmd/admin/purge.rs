@@ -3,7 +3,7 @@ use nezha_client::Client;
 
 use super::each_endpoint::{Outcome, Scope, print_each};
 use crate::context::Context;
-use crate::error::CliError;
+use crate::error::{CliError, Exit};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -12,6 +12,7 @@ Examples:
 
 Drops old entries from each endpoint's Raft log and prints the purged index. No values are deleted, but a
 member that is still behind that index will need a snapshot to catch up.
+Exits with 1 if a member has not applied --index yet, and so has purged less.
 JSON keys: endpoint, purged_index, error.";
 
 /// Arguments of `kvctl purge`.
@@ -29,7 +30,18 @@ pub struct PurgeArgs {
 pub async fn run(context: &Context, args: PurgeArgs) -> Result<(), CliError> {
     let purge = async |client: &Client, endpoint: &str| {
         let purged = client.purge(endpoint, args.index.unwrap_or(0)).await;
-        Outcome::of("purged_index", purged, |index| format!("purged up to {index}"))
+        let missed = args
+            .index
+            .filter(|wanted| purged.as_ref().is_ok_and(|index| index < wanted));
+        let mut outcome = Outcome::of("purged_index", purged, |index| format!("purged up to {index}"));
+        if let Some(wanted) = missed {
+            outcome.text += &format!(" only, because the member has not applied {wanted} yet");
+            outcome.error = Some(CliError::Member {
+                exit: Exit::ConditionNotMet,
+                text: format!("{endpoint}: {}", outcome.text),
+            });
+        }
+        outcome
     };
     let outcomes = args.scope.call_each(context, &context.client, purge).await?;
     print_each(context, outcomes)

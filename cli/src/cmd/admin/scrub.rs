@@ -44,11 +44,17 @@ pub struct ScrubArgs {
 pub async fn run(context: &Context, args: ScrubArgs) -> Result<(), CliError> {
     let bar = progress_bar(context, "verified {bytes} of about {total_bytes}", 0);
     let scrub = async |client: &Client, endpoint: &str| {
-        let outcome = match client.scrub(endpoint).await {
-            Ok(number) if !args.no_wait => wait(context, client, endpoint, number, &bar).await,
-            started => started.map(|_| Outcome::of("outcome", Ok("requested"), ToString::to_string)),
+        let number = match client.scrub(endpoint).await {
+            Ok(number) if !args.no_wait => number,
+            started => return Outcome::of("outcome", started.map(|_| "requested"), ToString::to_string),
         };
-        outcome.unwrap_or_else(|error| Outcome::of("outcome", Err(error), String::clone))
+        let outcome = wait(context, client, endpoint, number, &bar).await;
+        outcome.unwrap_or_else(|error| {
+            let done = format!("{endpoint}: the scrub has started, but its outcome is unknown");
+            let mut outcome = Outcome::of("outcome", Err(error), String::clone);
+            outcome.error = outcome.error.map(|error| error.with_progress(&done));
+            outcome
+        })
     };
     let outcomes = args.scope.call_each(context, &context.client, scrub).await?;
     bar.finish_and_clear();

@@ -84,12 +84,15 @@ pub async fn run(context: &Context, command: UserCommand, password: Option<&str>
     match command {
         UserCommand::Add { user, role, .. } => {
             client.user_add(&user.name, password).await?;
-            for role in role {
-                client.user_grant_role(&user.name, &role).await.inspect_err(|_| {
-                    nezha_support::errln!(
-                        "user added, but granting {role} failed; use `kvctl user grant-role`"
-                    );
-                })?;
+            for (granted, next) in role.iter().enumerate() {
+                let missing = role[granted..].join(", ");
+                let done = format!(
+                    "user {} is added, but `kvctl user grant-role` must still grant {missing}",
+                    user.name
+                );
+                context.progress.set(&done);
+                let result = client.user_grant_role(&user.name, next).await;
+                result.map_err(|error| CliError::from(error).with_progress(&done))?;
             }
             show_change(context, "user", &user.name, "is added")
         }

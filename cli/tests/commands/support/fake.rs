@@ -45,6 +45,10 @@ pub struct FakeState {
     calls: Vec<String>,
     /// Log indexes of the received Hash requests, in order.
     pub hashes: Vec<u64>,
+    /// Whether the last Mark request has set the mark.
+    pub is_marked: bool,
+    /// Rejects Mark requests.
+    pub refuses_marks: bool,
 }
 
 impl FakeState {
@@ -103,6 +107,12 @@ impl FakeState {
             header: self.header(),
             name: self.status.name.clone(),
             applied_index: index,
+            agreement: if self.is_marked {
+                Agreement::Minority
+            } else {
+                Agreement::Unspecified
+            }
+            .into(),
             ..HashResponse::default()
         };
         for (key, value) in &self.rows {
@@ -116,6 +126,16 @@ impl FakeState {
         }
         response.hash = hasher.finish().to_le_bytes().to_vec().into();
         Ok(response)
+    }
+
+    fn mark(&mut self, request: &MarkRequest) -> Result<MarkResponse, Status> {
+        if self.refuses_marks {
+            return Err(errors::invalid_state(&self.status.name, "no marks", None).into());
+        }
+        self.is_marked = request.differs;
+        Ok(MarkResponse {
+            header: self.header(),
+        })
     }
 }
 
@@ -141,6 +161,7 @@ async fn serve(
         ("MemberList", _) => unary(call, |()| Ok(state.lock().member_list())).await,
         ("GcStatus", _) => unary(call, |()| Ok(state.lock().gc_status())).await,
         ("Hash", _) => unary(call, |request| state.lock().hash(request)).await,
+        ("Mark", _) => unary(call, |request| state.lock().mark(&request)).await,
         // Each response has its header in field 1. The other fields keep their defaults.
         _ => {
             unary(call, |()| {

@@ -377,5 +377,6 @@ has_header!(
     GcPauseResponse,
     GcResumeResponse,
     ScrubResponse,
+    MarkResponse,
     HashResponse
 );

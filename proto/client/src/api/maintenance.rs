@@ -108,6 +108,21 @@ impl Client {
             .await
     }
 
+    /// Sets or clears the mark of a member whose hashes differ from those of the majority. Idempotent.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Unavailable`], [`ClientError::Refused`], [`ClientError::OutcomeUnknown`] or
+    /// [`ClientError::InvalidEndpoint`], as for all [calls to one member](ClientError#calls-to-one-member).
+    pub async fn mark(
+        &self,
+        endpoint: &str,
+        request: v1::MarkRequest,
+    ) -> Result<ResponseHeader, ClientError> {
+        let response = self.call_endpoint(endpoint, CallKind::Write, Methods::MARK, request);
+        Ok(response.await?.0)
+    }
+
     /// Reports the member's garbage, its running GC job and its pinned files.
     ///
     /// # Errors

@@ -5,6 +5,7 @@ mod catch_up;
 mod clients;
 mod hash;
 mod health_checks;
+mod mark;
 mod metrics;
 mod reclaim;
 mod scrub;
@@ -117,9 +118,14 @@ impl MaintenanceHandler {
         let state = index.state();
         let cache = index.cache_stats();
         let usage = self.disk_usage.clone();
-        let sizes = self
-            .readers
-            .run(&call, move || (usage.disk_bytes(), usage.disk_budget().space()));
+        let store = self.store.clone();
+        let sizes = self.readers.run(&call, move || {
+            (
+                usage.disk_bytes(),
+                usage.disk_budget().space(),
+                store.data().kept_folders(),
+            )
+        });
         let unmeasured = |e: &dyn std::fmt::Display| {
             errors::internal(
                 &self.responder.name,
@@ -127,23 +133,11 @@ impl MaintenanceHandler {
                 false,
             )
         };
-        let (used, free) = sizes.await?;
+        let (used, free, kept_folders) = sizes.await?;
         let disk_bytes = used.map_err(|e| unmeasured(&e))?;
         let disk = free.map_err(|e| unmeasured(&e))?;
         let other_files = self.other_files(&disk, disk_bytes);
-        let broken_links = self.raft.links().into_iter().filter_map(|link| {
-            let outage = link.outage?;
-            let text = format!(
-                "{} ({}) has been unreachable from {} for {} s: {}",
-                link.name,
-                link.addr,
-                self.responder.name,
-                outage.duration.as_secs(),
-                outage.failure.text
-            );
-            Some((text, link.name))
-        });
-        let (unreachable_members, unreachable_names) = broken_links.unzip();
+        let (unreachable_members, unreachable_names) = self.broken_links();
         Ok(StatusResponse {
             header: Some(self.responder.local_header()),
             name: self.responder.name.clone(),
@@ -191,9 +185,26 @@ impl MaintenanceHandler {
             unreachable_members,
             unreachable_names,
             disk_low: self.disk_low(&other_files),
-            warnings: self.warnings(&disk).await,
+            warnings: self.warnings(&disk, &kept_folders.unwrap_or_default()).await,
             ..service
         })
+    }
+
+    /// Returns a description and the name of each member that this one cannot reach.
+    fn broken_links(&self) -> (Vec<String>, Vec<String>) {
+        let broken_links = self.raft.links().into_iter().filter_map(|link| {
+            let outage = link.outage?;
+            let text = format!(
+                "{} ({}) has been unreachable from {} for {} s: {}",
+                link.name,
+                link.addr,
+                self.responder.name,
+                outage.duration.as_secs(),
+                outage.failure.text
+            );
+            Some((text, link.name))
+        });
+        broken_links.unzip()
     }
 
     pub(crate) async fn log_level(

@@ -13,11 +13,18 @@ const USED_RATIO_MAX: f64 = 0.85;
 const FREE_RESERVES_MIN: u64 = 3;
 
 impl MaintenanceHandler {
-    pub(super) async fn warnings(&self, disk: &DiskSpace) -> Vec<String> {
+    pub(super) async fn warnings(&self, disk: &DiskSpace, kept_folders: &[String]) -> Vec<String> {
         let reserve_bytes = self.gc.write_controller().disk().reserve.bytes();
         let mut warnings = Vec::from_iter(self.raft.incoming_snapshot().step().map(describe_snapshot));
         warnings.extend(disk_warning(disk, reserve_bytes));
         warnings.extend(disk_size_warning(disk));
+        if !kept_folders.is_empty() {
+            warnings.push(format!(
+                "the data of a removed member takes disk space: delete {} in the data directory unless \
+                 writes are missing, see docs/operating/membership.md",
+                kept_folders.join(", ")
+            ));
+        }
         let metrics = self.raft.metrics();
         for catch_up in self.gc.catch_ups() {
             let member = metrics.members.iter().find(|member| member.id == catch_up.member);

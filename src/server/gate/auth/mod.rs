@@ -138,7 +138,12 @@ impl Authorizer {
             let mut attempt = self.prepare(request, call);
             attempt.refusal = attempt.check().err();
             attempt.start_record(request, call);
-            let caught_up = self.catch_up(call).await;
+            // A marked member serves no reads, but root must be able to clear its mark.
+            let caught_up = if request.method.changes_member(request.message) {
+                self.wait_acknowledged(call).await
+            } else {
+                self.catch_up(call).await
+            };
             attempt.record = None;
             caught_up
         })
@@ -184,11 +189,16 @@ impl Authorizer {
 
     /// Waits until this member has applied all acknowledged changes. Errors: those of a linearizable read.
     pub(crate) async fn catch_up(&self, call: &CallContext) -> Result<(), CallError> {
+        self.readiness.check_not_minority()?;
+        self.wait_acknowledged(call).await
+    }
+
+    async fn wait_acknowledged(&self, call: &CallContext) -> Result<(), CallError> {
         let mut call = call.clone();
         let now = Instant::now();
         let remaining = call.deadline.saturating_duration_since(now);
         call.deadline = now + self.readiness.raft.timing().auth_wait(remaining);
-        self.readiness.wait_readable(false, &call).await.map(drop)
+        self.readiness.wait_acknowledged(&call).await.map(drop)
     }
 
     /// Identifies the caller, and returns an authorization that is not checked yet.

@@ -15,7 +15,7 @@ use nezha_vlog::SegmentId;
 use tokio::sync::SetOnce;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::worker::{GcWorker, JobError, ROTATION_TIMEOUT};
+use super::worker::{GcWorker, JobError, Next, ROTATION_TIMEOUT};
 
 /// Maximum time that a pass waits for a reader or for a lagging member. etcdctl gives up after 5 s.
 const RELEASE_WAIT: Duration = Duration::from_secs(2);
@@ -47,7 +47,7 @@ impl GcWorker {
     /// Frees the present garbage, except what a reader, a backup or a lagging member needs. The work
     /// continues if the caller drops the future. `compacted` is the revision of its compaction, or 0.
     ///
-    /// Errors: GC is paused, the compaction has stalled, or a job has failed.
+    /// Errors: GC is paused, the compaction has stalled, or a job has failed or does not fit on the disk.
     pub(crate) fn reclaim(self: &Arc<Self>, compacted: u64) -> impl Future<Output = Outcome> + use<> {
         self.passes.compacted.fetch_max(compacted, Ordering::Relaxed);
         let mut next = self.passes.next.lock();
@@ -155,16 +155,24 @@ impl GcWorker {
         }
     }
 
-    /// Runs one job on some of the `remaining` segments, and removes them. Returns false if none is useful.
+    /// Runs one job on some of the `remaining` segments, and removes them if it finishes. Returns false if
+    /// none is useful.
     async fn collect_some(self: &Arc<Self>, remaining: &mut BTreeSet<SegmentId>) -> Result<bool, JobError> {
         let _job = self.job_lock.lock().await;
         if self.state().paused {
             return Err(JobError::Paused);
         }
-        let Some(planned) = self.decide(Some(JobRequest::Reclaim(remaining.clone()))).await? else {
-            return Ok(false);
-        };
-        remaining.retain(|id| planned.job.inputs.binary_search(id).is_err());
-        self.run_and_report(planned).await.map(|_| true)
+        match self.decide(Some(JobRequest::Reclaim(remaining.clone()))).await? {
+            Next::Job(planned) => {
+                let inputs = planned.job.inputs.clone();
+                if self.run_and_report(planned).await?.finished {
+                    remaining.retain(|id| inputs.binary_search(id).is_err());
+                }
+            }
+            Next::Postponed => sleep(POLL_INTERVAL).await,
+            Next::NoSpace => return Err(JobError::NoSpace),
+            Next::Done => return Ok(false),
+        }
+        Ok(true)
     }
 }

@@ -8,7 +8,7 @@ use nezha_store::{Disk, MeasuredDisk, StoreError};
 use tokio::time::{Instant, sleep};
 
 use super::idle::{Activity, rounded_sizes};
-use super::worker::{GcWorker, JobError, JobProgress, PlannedJob};
+use super::worker::{GcWorker, JobError, JobProgress, Next, PlannedJob};
 use crate::space::catch_up_controller::{CatchUpController, CatchUpInputs};
 
 /// Interval at which a follower checks whether it has become the leader.
@@ -88,10 +88,7 @@ impl GcWorker {
 
     /// Measures, decides and executes. Returns the job for `request`, whose caller must hold the job lock.
     /// An idle member usually measures only its disk, and keeps its decisions.
-    pub(super) async fn decide(
-        self: &Arc<Self>,
-        request: Option<JobRequest>,
-    ) -> Result<Option<PlannedJob>, JobError> {
+    pub(super) async fn decide(self: &Arc<Self>, request: Option<JobRequest>) -> Result<Next, JobError> {
         // The blocking thread holds the lock, because it continues if the caller is cancelled.
         let decision_lock = self.decision_lock.clone().lock_owned().await;
         let worker = self.clone();
@@ -104,7 +101,7 @@ impl GcWorker {
             idle.observe(now, worker.activity(&log, request.as_ref()));
             if idle.skips(now, plans_job) {
                 worker.store.disk_usage().measured_disk.lock().available_bytes = disk.available_bytes();
-                return Ok(None);
+                return Ok(Next::Done);
             }
             let (state, store_number) = worker.measure(now, log, request)?;
             let segments = state.segments.len();
@@ -115,9 +112,14 @@ impl GcWorker {
                 usable_bytes: decisions.usable_bytes,
             };
             idle.record(now, plans_job, segments, &decisions);
-            let job = decisions.job.take();
+            let next = match decisions.job.take() {
+                Some(job) => Next::Job(PlannedJob { job, store_number }),
+                None if decisions.is_job_postponed => Next::Postponed,
+                None if decisions.lacks_job_space => Next::NoSpace,
+                None => Next::Done,
+            };
             worker.execute(decisions);
-            Ok(job.map(|job| PlannedJob { job, store_number }))
+            Ok(next)
         });
         decided.await?
     }

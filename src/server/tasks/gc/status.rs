@@ -94,6 +94,7 @@ impl GcWorker {
             bytes_copied: state.bytes_copied,
             files_deleted: state.files_deleted,
             last_error: state.last_error.clone().unwrap_or_default(),
+            run_error: state.run_error.clone().unwrap_or_default(),
             space: Some(self.space_status(&decisions)),
             debt: Some(GcDebt {
                 l0_bytes: worst_debt.l0_bytes,

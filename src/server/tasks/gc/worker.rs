@@ -46,6 +46,8 @@ pub(super) enum JobError {
     Store(#[from] StoreError),
     #[error("gc is paused; run `kvctl gc resume`")]
     Paused,
+    #[error("the disk has no space for the next gc job; delete keys, or add space")]
+    NoSpace,
     #[error("the compaction makes no progress on this member; see `kvctl status`")]
     CompactionStalled,
     #[error("cannot purge the Raft log: {0}")]
@@ -82,6 +84,8 @@ pub(super) struct WorkerState {
     /// A client has requested a run that has not started yet.
     has_new_request: bool,
     run: Option<ManualRun>,
+    /// Why the last requested run has left work undone. Unlike `last_error`, it outlasts later jobs.
+    pub(super) run_error: Option<String>,
     pub(super) running: Option<JobProgress>,
     /// The jobs that have finished since the last decision.
     pub(super) finished: Vec<JobReport>,
@@ -103,6 +107,23 @@ impl WorkerState {
     pub(super) fn is_requested(&self) -> bool {
         self.has_new_request || self.run.is_some()
     }
+
+    fn record_error(&mut self, error: &JobError) {
+        self.last_error = Some(error.to_string());
+        if self.is_requested() {
+            self.run_error = Some(error.to_string());
+        }
+    }
+}
+
+/// The policy's answer to one request for a job. The last [`Decisions`] may belong to a later measurement.
+pub(super) enum Next {
+    Job(PlannedJob),
+    /// Ask again when the inputs of the last job are deleted.
+    Postponed,
+    /// A client's request has work left that does not fit on the disk.
+    NoSpace,
+    Done,
 }
 
 pub(super) struct PlannedJob {
@@ -164,6 +185,10 @@ impl GcWorker {
     /// Requests a [`ManualRun`] over the present segments. Returns immediately.
     pub(crate) fn run_now(&self) {
         let mut state = self.state();
+        // A request during a run joins it, and shares its errors.
+        if !state.is_requested() {
+            state.run_error = None;
+        }
         state.has_new_request = true;
         state.last_error = None;
         drop(state);
@@ -193,7 +218,7 @@ impl GcWorker {
                     Err(JobError::Store(error)) if self.store.reader().marks().is_quarantined(&error) => {
                         tracing::warn!(%error, "gc job stopped at a corrupt segment, continuing with other \
                             segments");
-                        self.state().last_error = Some(error.to_string());
+                        self.state().record_error(&error.into());
                     }
                     // The node is stopping. Its next start deletes the output of the job.
                     Err(_) if self.raft.monitor().metrics().stopped.is_some() => return,
@@ -221,18 +246,11 @@ impl GcWorker {
             let _ = tokio::time::timeout(ROTATION_TIMEOUT, self.seal_log(SEALED_GARBAGE_MIN)).await;
         }
         self.start_requested_run().await;
-        let run = self.state().run.clone();
-        let has_requested_job = match run {
-            Some(run) => self.run_next_job(JobRequest::ManualRun(run)).await?,
-            None => false,
-        };
-        if !has_requested_job && !self.decisions().is_job_postponed {
-            self.state().run = None;
-        }
-        let has_automatic_job = self.run_next_job(JobRequest::Automatic).await?;
+        let has_requested_job = self.continue_requested_run().await?;
+        let next = self.decide(Some(JobRequest::Automatic)).await?;
+        let has_automatic_job = self.run_if_job(next).await?;
         let mut state = self.state();
         state.has_failed = false;
-        // The caller of a requested run reads its errors at the end.
         if has_automatic_job && !state.is_requested() {
             state.last_error = None;
         }
@@ -251,6 +269,24 @@ impl GcWorker {
         let _ = tokio::time::timeout(ROTATION_TIMEOUT, self.rotate_log()).await;
         let segments = self.sealed_segments();
         self.state().run.get_or_insert_default().extend(segments);
+    }
+
+    /// Runs the next job of the requested run, or ends the run. Returns false if there was no job.
+    async fn continue_requested_run(self: &Arc<Self>) -> Result<bool, JobError> {
+        let Some(run) = self.state().run.clone() else {
+            return Ok(false);
+        };
+        let next = self.decide(Some(JobRequest::ManualRun(run))).await?;
+        match next {
+            Next::Job(_) | Next::Postponed => {}
+            Next::NoSpace => {
+                let mut state = self.state();
+                state.run_error = Some(JobError::NoSpace.to_string());
+                state.run = None;
+            }
+            Next::Done => self.state().run = None,
+        }
+        self.run_if_job(next).await
     }
 
     /// Returns all segments except the active one of the log.
@@ -301,15 +337,15 @@ impl GcWorker {
 
     fn set_failed(&self, error: &JobError) {
         let mut state = self.state();
+        state.record_error(error);
         state.has_new_request = false;
         state.run = None;
         state.has_failed = true;
-        state.last_error = Some(error.to_string());
     }
 
-    /// Runs the job that the policy chooses. Returns false if there is none.
-    async fn run_next_job(self: &Arc<Self>, request: JobRequest) -> Result<bool, JobError> {
-        let Some(planned) = self.decide(Some(request)).await? else {
+    /// Runs the job that the policy has chosen. Returns false if there is none.
+    async fn run_if_job(self: &Arc<Self>, next: Next) -> Result<bool, JobError> {
+        let Next::Job(planned) = next else {
             return Ok(false);
         };
         self.run_and_report(planned).await?;

@@ -1,6 +1,7 @@
 //! `kvctl check`: consistency checks that run against a live cluster.
 
 mod bisect;
+mod marks;
 mod parts;
 mod replicas;
 

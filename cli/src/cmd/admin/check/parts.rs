@@ -84,6 +84,8 @@ impl Parts {
 /// Adds a `part` of a replica to the `total` of its earlier parts. A single part keeps its hash.
 pub fn add_part(total: &mut HashResponse, part: &HashResponse) {
     total.hash = if total.hash.is_empty() {
+        // The earlier parts say nothing about a mark that was set after them.
+        total.agreement = part.agreement;
         part.hash.clone()
     } else {
         let chain = Sha256::new().chain_update(&total.hash).chain_update(&part.hash);

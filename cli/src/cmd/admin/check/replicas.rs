@@ -3,12 +3,15 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use nezha_api::v1::{HashRequest, HashResponse, Member};
 use nezha_client::ClientError;
-use nezha_status::replicas::{Comparer, HashComparison, HashResult, compare_hashes, majority_hash};
+use nezha_status::replicas::{
+    Addressee, Comparer, HashComparison, HashResult, compare_hashes, majority_hash,
+};
 use nezha_support::errln;
 use serde::Serialize;
 use tonic::Code;
 
 use super::bisect::{DifferingKey, first_inconsistency};
+use super::marks::{self, Majority};
 use super::parts::{Parts, add_part};
 use crate::args::Format;
 use crate::cmd::admin::members::members;
@@ -29,6 +32,10 @@ Verifies that all members store the same data by comparing their hashes, and fin
 if they do not. Writes can continue meanwhile. Without --prefix, the hashes also cover the history, leases
 and alarms.
 
+A member that differs from a majority of the voters is marked, and serves no reads. The mark stays until
+the member is replaced or receives a snapshot, or until a check without --prefix and --keys-only finds
+that it agrees with the majority.
+
 Each member reads and verifies all of its values, so the check can take a long time. It reports progress
 on stderr and has no time limit unless you set --timeout. --keys-only is much faster, but misses a value
 that differs while its revision and length match.
@@ -40,7 +47,7 @@ differs.
 
 Exits with 0 if all replicas are equal; 9 if two are inconsistent; 8 if one member has corrupt values and
 the others are equal; 10 if a member does not respond or shares no log index with the others; and 3, 4 or
-5 if the member list is unavailable.
+5 if the member list is unavailable, or a mark cannot be cleared.
 JSON keys: result (equal, inconsistent, inconclusive), summary, keys_only, replicas (id, name,
 endpoint, result, applied_index, keys, bytes, hash, error), first_difference (null, or key,
 key_encoding, present_on, missing_on). jsonl prints one replica per line.";
@@ -85,15 +92,21 @@ pub async fn run(context: &Context, args: ReplicasArgs) -> Result<(), CliError> 
             humantime::format_duration(Duration::from_secs(timeout.as_secs_f64().round() as u64))
         ),
     })??;
+    let mut failed_update = None;
+    if let Some(hash) = report.majority() {
+        let is_complete = args.prefix.is_none() && !args.keys_only && !report.has_ended_early;
+        let majority = Majority { hash, is_complete };
+        failed_update = marks::update(&context.client, &report.replicas, &report.routes, majority).await;
+    }
     let format = context.table_format();
     match format {
         Format::Json => print_json(format, &report.json(context))?,
         Format::Jsonl => print_json_list(format, &report.json(context).replicas)?,
         Format::Simple | Format::Table => print(report.text(context, format).as_bytes())?,
     }
-    match report.exit() {
-        Exit::Ok => Ok(()),
-        exit => Err(CliError::Reported(exit)),
+    match (report.exit(), failed_update) {
+        (Exit::Ok, None) => Ok(()),
+        (Exit::Ok, Some(exit)) | (exit, _) => Err(CliError::Reported(exit)),
     }
 }
 
@@ -114,7 +127,7 @@ async fn compare(context: &Context, range: &HashRequest) -> Result<ReplicasRepor
     let mut part_count = 0;
     let mut inconsistency = None;
     // Continues after a difference, because the members of the majority may differ in a later part.
-    loop {
+    let has_ended_early = loop {
         let retry_period = if part_count == 0 {
             Duration::ZERO
         } else {
@@ -124,7 +137,7 @@ async fn compare(context: &Context, range: &HashRequest) -> Result<ReplicasRepor
         if compare_hashes(&totals) == HashComparison::Inconsistent && results.iter().any(Result::is_err) {
             // The total of the failed member may be the only evidence of the difference.
             errln!("warning: a member has failed, so the remaining data is not compared");
-            break;
+            break true;
         }
         part_count += 1;
         let differs = compare_hashes(&results) == HashComparison::Inconsistent;
@@ -140,15 +153,17 @@ async fn compare(context: &Context, range: &HashRequest) -> Result<ReplicasRepor
             inconsistency = first_inconsistency(&comparer, &available, &parts.request, keys).await;
         }
         if !parts.advance(&hashes) {
-            break;
+            break false;
         }
         let compared_bytes = totals.iter().flatten().map(|total| total.bytes).max();
         progress.set(compared_bytes.unwrap_or(0));
-    }
+    };
     let comparison = compare_hashes(&totals);
     Ok(ReplicasReport {
         replicas: replicas.into_iter().zip(totals).collect(),
+        routes,
         part_count,
+        has_ended_early,
         keys_only: range.keys_only,
         comparison,
         inconsistency,
@@ -202,7 +217,10 @@ fn add_results(totals: &mut [HashResult], results: Vec<HashResult>) {
 struct ReplicasReport {
     /// Each member with the total of its parts.
     replicas: Vec<(Member, HashResult)>,
+    /// The route to each member, in the same order.
+    routes: Vec<Addressee>,
     part_count: u64,
+    has_ended_early: bool,
     keys_only: bool,
     comparison: HashComparison,
     inconsistency: Option<DifferingKey>,
@@ -311,8 +329,8 @@ impl ReplicasReport {
                 Some(majority) => {
                     let others = self.names(|result| result.as_ref().is_ok_and(|hash| hash.hash != majority));
                     format!(
-                        "The replicas are inconsistent: {data} of {others} differ from the majority. Stop \
-                         {others}, and see docs/operating/recovery.md."
+                        "The replicas are inconsistent: {data} of {others} differ from the majority. Replace \
+                         {others}: see docs/operating/recovery.md."
                     )
                 }
                 None => format!(

@@ -11,7 +11,8 @@ use tokio::time::Instant;
 use super::format;
 use crate::cmd::admin::each_endpoint::{Outcome, Scope, print_each};
 use crate::context::{Context, TIMEOUT};
-use crate::error::{CliError, Exit, cause};
+use crate::error::{CliError, Exit, cause, exit_of};
+use crate::output::format_bytes;
 
 /// Shown by `kvctl gc run --help`.
 pub const EXAMPLES: &str = "\
@@ -26,15 +27,16 @@ at the cost of write amplification. If the disk has enough space, GC sorts every
 stores the values twice until it finishes.
 
 The run covers only the segments that exist when you start it, so it finishes even while clients write.
+It leaves out files that a reader, a lagging member or a backup still needs, and --wait reports their size.
 `kvctl gc status` shows its progress. Ctrl-C or a timeout only stops the waiting; to stop GC itself, use
 `kvctl gc pause`.
 
 Exits with 0 if all endpoints succeeded, otherwise with the code of the first error: 3, 4 or 5 if the
-request failed; with --wait also 1 if GC is paused, 5 on a timeout, 6 if a GC job failed or the
-member restarted.
+request failed; with --wait also 1 if GC is paused, 5 on a timeout, 6 if the run ended early because a job
+failed, a file is corrupt, the disk lacks space or the member restarted.
 JSON keys: endpoint, outcome (requested, completed, failed, paused, timed-out, restarted,
 unavailable), error; with --wait also the work during the wait: jobs_finished, bytes_copied,
-files_deleted.";
+files_deleted; and pinned_bytes, the size of the files that were left out.";
 
 /// Interval at which the GC status is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
@@ -43,12 +45,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// the wait.
 const OUTAGE_MAX: Duration = Duration::from_secs(30);
 
-/// Tolerance when the uptime of a member is compared with the time since the request.
-const UPTIME_SLACK: Duration = Duration::from_secs(1);
-
 /// Why GC has not completed.
 enum Failure {
-    /// A GC job failed.
+    /// The run has left work undone.
     Job(String),
     /// GC is paused.
     Paused,
@@ -58,6 +57,8 @@ enum Failure {
     Restarted,
     /// The member is unreachable or rejected the request.
     Unavailable(ClientError),
+    /// The member accepted the request, but did not report its end.
+    Lost(ClientError),
 }
 
 /// Arguments of `kvctl gc run`.
@@ -117,7 +118,7 @@ async fn run_and_wait(
         result = wait(client, endpoint, &mut after, &mut outage, &mut progress) => result,
         Some(()) = OptionFuture::from(context.deadline.map(tokio::time::sleep_until)) => match outage {
             // The last request also ends at the deadline.
-            Some((since, error)) if since.elapsed() >= POLL_INTERVAL => Err(Failure::Unavailable(error)),
+            Some((since, error)) if since.elapsed() >= POLL_INTERVAL => Err(Failure::Lost(error)),
             _ => Err(Failure::TimedOut),
         },
     };
@@ -126,7 +127,18 @@ async fn run_and_wait(
     let jobs = after.jobs_finished.saturating_sub(before.jobs_finished);
     let bytes = after.bytes_copied.saturating_sub(before.bytes_copied);
     let files = after.files_deleted.saturating_sub(before.files_deleted);
-    let text = format!("completed: {}", format::counters(jobs, bytes, files));
+    let pinned_bytes: u64 = after.pins.iter().map(|pin| pin.bytes).sum();
+    let work = format::counters(jobs, bytes, files);
+    let mut text = format!("completed: {work}");
+    if pinned_bytes > 0 {
+        text += &format!(
+            "; {} still in use, see `kvctl gc status --details`",
+            format_bytes(pinned_bytes)
+        );
+    }
+    if result.is_err() && (jobs, bytes, files) != (0, 0, 0) {
+        nezha_support::errln!("{endpoint}: so far {work}");
+    }
     let mut outcome = match result {
         Ok(()) => Outcome::of("outcome", Ok("completed"), |_| text.clone()),
         Err(failure) => failed(endpoint, failure),
@@ -134,6 +146,7 @@ async fn run_and_wait(
     outcome.fields["jobs_finished"] = jobs.into();
     outcome.fields["bytes_copied"] = bytes.into();
     outcome.fields["files_deleted"] = files.into();
+    outcome.fields["pinned_bytes"] = pinned_bytes.into();
     Ok(outcome)
 }
 
@@ -146,7 +159,7 @@ async fn wait(
     outage: &mut Option<(Instant, ClientError)>,
     progress: &mut GcProgress,
 ) -> Result<(), Failure> {
-    let requested_at = Instant::now();
+    let mut last_seen = Instant::now();
     loop {
         match client.gc_status(endpoint).await {
             Ok((_, new)) => {
@@ -157,31 +170,42 @@ async fn wait(
                     // Automatic jobs may continue.
                     (_, false) => break,
                     (None, true) if status.paused => return Err(Failure::Paused),
-                    _ => {}
+                    _ => last_seen = Instant::now(),
                 }
             }
             Err(error @ ClientError::Unavailable { .. }) => {
                 let since = outage.take().map_or_else(Instant::now, |(since, _)| since);
                 if since.elapsed() >= OUTAGE_MAX {
-                    return Err(Failure::Unavailable(error));
+                    return Err(Failure::Lost(error));
                 }
                 *outage = Some((since, error));
             }
-            Err(error) => return Err(Failure::Unavailable(error)),
+            Err(error) => return Err(Failure::Lost(error)),
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    // A request clears the last error, so this one is new.
-    if !status.last_error.is_empty() {
-        return Err(Failure::Job(status.last_error.clone()));
+    // A process that is younger than the last sign of the run has never had the request.
+    let elapsed = last_seen.elapsed();
+    let (_, member) = client.status(endpoint).await.map_err(Failure::Lost)?;
+    if Duration::from_millis(member.uptime_ms) < elapsed {
+        return Err(Failure::Restarted);
     }
-    let elapsed = requested_at.elapsed();
-    match client.status(endpoint).await {
-        Ok((_, member)) if Duration::from_millis(member.uptime_ms) + UPTIME_SLACK < elapsed => {
-            Err(Failure::Restarted)
-        }
-        _ => Ok(()),
-    }
+    undone_work(status).map_or(Ok(()), |cause| Err(Failure::Job(cause)))
+}
+
+/// Returns why the run that has just ended is incomplete.
+fn undone_work(status: &GcStatusResponse) -> Option<String> {
+    // A request clears both errors, so they are new.
+    let error = [&status.run_error, &status.last_error]
+        .into_iter()
+        .find(|error| !error.is_empty());
+    error.cloned().or_else(|| {
+        let corrupt = status.pins.iter().find(|pin| pin.reason == "corruption")?;
+        Some(format!(
+            "{} is corrupt, and was left out; see `kvctl status`",
+            corrupt.file
+        ))
+    })
 }
 
 fn failed(endpoint: &str, failure: Failure) -> Outcome {
@@ -204,6 +228,10 @@ fn failed(endpoint: &str, failure: Failure) -> Outcome {
         Failure::Restarted => {
             let cause = "the member restarted and lost the request; run the command again";
             of_member("restarted", Exit::Unhealthy, cause)
+        }
+        Failure::Lost(error) => {
+            let cause = format!("gc has started, but its outcome is unknown: {}", cause(&error));
+            of_member("unavailable", exit_of(&error), &cause)
         }
         Failure::Unavailable(error) => ("unavailable", cause(&error), error.into()),
     };

@@ -46,7 +46,7 @@ JSON keys of a member: endpoint, error, name, automatic, paused, requested, leve
 bytes, live_bytes, garbage_bytes), file_bytes, live_bytes (including the history), index_bytes,
 active_bytes (null for a member of 0.4), space_amplification, job (null, or reason, input_bytes, read_bytes,
 inputs, output_level, copy_bytes, copied_bytes, elapsed_ms, bytes_per_second), pins (file, bytes,
-reason), jobs_finished, bytes_copied, files_deleted, last_error, cluster_id, node_id,
+reason), jobs_finished, bytes_copied, files_deleted, last_error, run_error, cluster_id, node_id,
 leader_id, term, revision, space (state, limit_bytes, pinned_garbage_bytes, disk_free_bytes,
 disk_reserve_bytes, disk_low, writes_delayed, writes_rejected), debt (l0_bytes, l0_bytes_max, overlap,
 overlap_max), history (null while it is off, or oldest_revision, start, bytes, bytes_max, value_bytes);
