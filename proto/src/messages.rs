@@ -5,36 +5,16 @@ use bytes::Bytes;
 use crate::etcd::compare::{CompareTarget, TargetUnion};
 use crate::etcd::request_op::Request;
 use crate::etcd::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest};
-use crate::v1::{GcStatusResponse, Member, StatusResponse};
-
-impl StatusResponse {
-    /// Returns the size of the data before compression, also for a member of 0.4, which does not report it.
-    pub fn data_bytes(&self) -> u64 {
-        self.original_bytes.max(self.live_bytes)
-    }
-}
+use crate::v1::{GcStatusResponse, Member};
 
 impl GcStatusResponse {
-    /// Returns the size of the active log segment, which no level includes. `None` while a member of 0.4 runs
-    /// a GC job, because that release reports the segment and the job's output as one sum.
-    pub fn active_segment_bytes(&self) -> Option<u64> {
-        let without_job = || self.job.is_none().then(|| self.unsealed_bytes());
-        self.active_bytes.or_else(without_job)
-    }
-
     /// Returns the bytes that the running GC job has yet to add to `level`; 0 if it writes to another level.
     pub fn incoming_bytes(&self, level: u32) -> u64 {
-        match (&self.job, self.active_bytes) {
-            (Some(job), Some(active)) if job.output_level == level => {
-                self.unsealed_bytes().saturating_sub(active)
-            }
-            _ => 0,
+        if self.job.as_ref().is_none_or(|job| job.output_level != level) {
+            return 0;
         }
-    }
-
-    fn unsealed_bytes(&self) -> u64 {
-        let sealed = self.levels.iter().map(|level| level.bytes).sum();
-        self.file_bytes.saturating_sub(sealed)
+        let sealed: u64 = self.levels.iter().map(|level| level.bytes).sum();
+        self.file_bytes.saturating_sub(sealed + self.active_bytes())
     }
 }
 

@@ -29,6 +29,7 @@ fn idle() -> GcStatusResponse {
         ],
         file_bytes: 400 << 20,
         live_bytes: 160 << 20,
+        active_bytes: Some(16 << 20),
         jobs_finished: 7,
         bytes_copied: 3 << 30,
         files_deleted: 21,
@@ -113,8 +114,7 @@ fn status_of_each_node() {
         "n1 active - 16MiB - -",
         "n1 0 3 384MiB 84MiB 300MiB",
         "n1 1 0 0B 0B 0B",
-        // Like a member of 0.4, n2 does not tell its active segment from the output of its job.
-        "n2 active - - - -",
+        "n2 active - 16MiB - -",
         "n2 0 3 384MiB 84MiB 300MiB",
         "n2 1 0 0B 0B 0B",
         "n1: space amplification 2.50 (400MiB for 160MiB live)",
@@ -236,7 +236,7 @@ fn status_as_json() {
         "file_bytes": 400 << 20,
         "live_bytes": 160 << 20,
         "index_bytes": 0,
-        "active_bytes": null,
+        "active_bytes": 16 << 20,
         "space_amplification": 2.5,
         "job": {
             "reason": "garbage", "inputs": 3, "output_level": 1, "copy_bytes": 84 << 20,

@@ -97,7 +97,7 @@ fn member(member: &MemberReport, report: &Report, has_link: bool) -> Markup {
                     (fact("Uptime", duration(status.uptime_ms)))
                 }
                 p.ends {
-                    span { b { (size(status.data_bytes())) } " of data" }
+                    span { b { (size(status.original_bytes)) } " of data" }
                     span { b { (size(status.live_bytes)) } " compressed" }
                 }
                 (bar(&[("live", used)], used.saturating_add(free)))

@@ -177,7 +177,7 @@ async fn estimate_bytes(comparer: &Comparer, range: &HashRequest) -> u64 {
     }
     for member in &comparer.members {
         if let Ok((_, status)) = member.client(&comparer.client).status(&member.endpoint).await {
-            return status.data_bytes();
+            return status.original_bytes;
         }
     }
     0

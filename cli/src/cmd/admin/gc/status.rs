@@ -44,7 +44,7 @@ puts to GC's pace).
 Exits with 0 if all endpoints responded, otherwise with 3, 4 or 5 for the first error.
 JSON keys of a member: endpoint, error, name, automatic, paused, requested, levels (level, files,
 bytes, live_bytes, garbage_bytes), file_bytes, live_bytes (including the history), index_bytes,
-active_bytes (null for a member of 0.4), space_amplification, job (null, or reason, input_bytes, read_bytes,
+active_bytes, space_amplification, job (null, or reason, input_bytes, read_bytes,
 inputs, output_level, copy_bytes, copied_bytes, elapsed_ms, bytes_per_second), pins (file, bytes,
 reason), jobs_finished, bytes_copied, files_deleted, last_error, run_error, cluster_id, node_id,
 leader_id, term, revision, space (state, limit_bytes, pinned_garbage_bytes, disk_free_bytes,
@@ -180,15 +180,15 @@ fn level_rows(status: &GcStatusResponse) -> Vec<Vec<String>> {
             format_bytes(level.garbage_bytes),
         ]
     };
-    let unfinished = |name: &str, bytes: Option<u64>| {
-        let bytes = bytes.map_or_else(|| "-".into(), format_bytes);
+    let unfinished = |name: &str, bytes: u64| {
+        let bytes = format_bytes(bytes);
         Vec::from([&status.name, name, "-", &bytes, "-", "-"].map(str::to_owned))
     };
-    let mut rows = vec![unfinished("active", status.active_segment_bytes())];
+    let mut rows = vec![unfinished("active", status.active_bytes())];
     for level in &status.levels {
         rows.push(row(level));
         if let bytes @ 1.. = status.incoming_bytes(level.level) {
-            rows.push(unfinished(&format!("{} incoming", level.level), Some(bytes)));
+            rows.push(unfinished(&format!("{} incoming", level.level), bytes));
         }
     }
     rows
