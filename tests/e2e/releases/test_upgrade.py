@@ -20,6 +20,7 @@ from e2e.support import PROGRAMS, SEED, etcd_tool, run
 # Number of revisions that the clients write between two changes of the cluster.
 REVISIONS = 500
 KEYS_FOR_THE_WAY_BACK = 20
+LOGIN = {"KVCTL_USER": "root", "KVCTL_PASSWORD": "a long password"}
 
 
 class MixedCluster(clusters.Nezha):
@@ -94,11 +95,9 @@ class MixedCluster(clusters.Nezha):
 class ClusterWithUsers(MixedCluster):
     """Three members without load, which kvctl calls as root."""
 
-    login = {"KVCTL_USER": "root", "KVCTL_PASSWORD": "a long password"}
-
     def kvctl(self, *words, version=PROGRAMS, nodes=None):
         endpoints = f"--endpoints={','.join(self.endpoints(nodes))}"
-        return run(version / "kvctl", endpoints, "--timeout=60s", *words, variables=self.login).stdout
+        return run(version / "kvctl", endpoints, "--timeout=60s", *words, variables=LOGIN).stdout
 
     def wait_writes(self, node):
         """Writes and reads through each member, since each one must be able to call the leader."""
@@ -168,7 +167,7 @@ def test_a_mixed_cluster_serves_and_upgrades(scratch):
 def test_a_cluster_with_users_upgrades_and_closes_its_peer_ports(scratch):
     release = build_release()
     with ClusterWithUsers(release, scratch / "cluster") as cluster:
-        cluster.add_user("root", cluster.login["KVCTL_PASSWORD"])
+        cluster.add_user("root", LOGIN["KVCTL_PASSWORD"])
         cluster.request(0, "/v3/auth/enable", {})
         cluster.install(PROGRAMS, [0, 1])
         for leader, follower in (0, 2), (2, 1):
