@@ -24,7 +24,7 @@ pub struct Options {
     /// committed) and it holds fewer than half of them.
     pub group_wait: Duration,
     /// How long the durable mark and the committed log id wait to share the sync of a group, before they get
-    /// one of their own. It is also the shortest time between two marks. Default 100 ms.
+    /// one of their own. Default 100 ms.
     ///
     /// Both prove to recovery that the groups before them, which may hold a client's last write, were
     /// durable.

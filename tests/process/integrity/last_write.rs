@@ -65,9 +65,9 @@ fn a_member_whose_disk_has_lost_the_end_of_its_log_does_not_start() {
     let node = &mut cluster.nodes[0];
     // The first segment is from before the cluster had its feature level.
     wait_for_log(&node.dir, |segment, _| segment.get() > 1);
-    block_on(node.conn().put_surely("earlier", "kept"));
+    block_on(async { node.conn().put_surely("earlier", "kept").await });
     let (path, older) = wait_for_log(&node.dir, |id, bytes| is_marked(id, bytes, b"kept"));
-    block_on(node.conn().put_surely("last", "lost"));
+    block_on(async { node.conn().put_surely("last", "lost").await });
     let (_, mut bytes) = wait_for_log(&node.dir, |id, bytes| is_marked(id, bytes, b"lost"));
     node.kill();
     // Without the mark, this is the log of a member that has never received the last put.

@@ -1,8 +1,8 @@
 //! Keeps the [durable mark](crate::format) of the active segment up to date.
 //!
 //! A sync of its own for every mark would halve the rate of puts. So a mark names only what earlier syncs
-//! have made durable, and shares the sync of a group, once per interval. It gets a sync of its own only if a
-//! write has waited a whole interval for such a group.
+//! have made durable, and shares the sync of a group: the last one before a write has waited a whole
+//! interval. It gets a sync of its own only if the groups stop.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -14,8 +14,8 @@ use crate::fs::{File, is_out_of_space};
 #[derive(Debug)]
 pub(super) struct MarkWriter {
     interval: Duration,
-    /// When the writer last began to write a mark.
-    marked_at: Option<Instant>,
+    /// When the previous group was written.
+    last_group_at: Instant,
     /// When the oldest write that no mark covers was synced.
     unmarked_since: Option<Instant>,
 }
@@ -24,7 +24,7 @@ impl MarkWriter {
     pub(super) fn new(interval: Duration) -> MarkWriter {
         MarkWriter {
             interval,
-            marked_at: None,
+            last_group_at: Instant::now(),
             unmarked_since: None,
         }
     }
@@ -34,9 +34,12 @@ impl MarkWriter {
         self.unmarked_since
     }
 
-    /// Whether the next sync should include a mark.
-    pub(super) fn is_due(&self) -> bool {
-        self.unmarked_since.is_some() && self.marked_at.is_none_or(|at| at.elapsed() >= self.interval)
+    /// Records a group that is written at `now`. Returns whether it should carry the mark, because at the
+    /// same pace, the next group would come too late.
+    pub(super) fn record_group(&mut self, now: Instant) -> bool {
+        let next_group_at = now + (now - std::mem::replace(&mut self.last_group_at, now));
+        self.unmarked_since
+            .is_some_and(|at| next_group_at - at >= self.interval)
     }
 
     /// Whether the mark cannot wait for a group any longer.
@@ -56,7 +59,6 @@ impl MarkWriter {
         if self.unmarked_since.take().is_none() {
             return Ok(false);
         }
-        self.marked_at = Some(Instant::now());
         match file.write_all_at(&mark.encode(salt), MARK_OFFSET) {
             // A copy-on-write file system needs space even for an overwrite. Try again after an interval.
             Err(error) if is_out_of_space(&error) => {
@@ -70,5 +72,23 @@ impl MarkWriter {
     /// Records that the segment is sealed. Its footer does the job of the mark.
     pub(super) fn record_footer(&mut self) {
         self.unmarked_since = None;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_last_group_of_an_interval_carries_the_mark() {
+        for (pace_ms, groups) in [(1, 99), (12, 8), (60, 1)] {
+            let mut marks = MarkWriter::new(Duration::from_millis(100));
+            marks.record_write();
+            let synced_at = marks.unmarked_since().unwrap();
+            marks.last_group_at = synced_at;
+            let time_of = |group: u64| synced_at + Duration::from_millis(group * pace_ms);
+            let carrier = (1..).find(|group| marks.record_group(time_of(*group)));
+            assert_eq!(carrier, Some(groups), "a group every {pace_ms} ms");
+        }
     }
 }

@@ -218,7 +218,7 @@ impl Writer {
                 .map_err(|e| self.write_error(Action::Write("write format version of"), &e))?;
             self.has_compressed_bit = true;
         }
-        if force || self.marks.is_due() {
+        if self.marks.record_group(Instant::now()) || force {
             self.write_mark().map_err(GroupError::Fatal)?;
         }
         // Crash here: the group is torn or missing; recovery truncates it. No client has received a

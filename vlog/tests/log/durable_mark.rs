@@ -123,15 +123,15 @@ fn a_mark_with_a_flipped_bit_is_ignored() {
 }
 
 #[test]
-fn the_mark_shares_the_sync_of_a_group_once_per_interval() {
-    let mut subject = Subject::new(DAY);
+fn the_mark_shares_the_sync_of_a_group_and_names_only_earlier_ones() {
+    let mut subject = Subject::new(Duration::ZERO);
     let syncs = subject.fs.syncs();
     subject.put(1);
     let first_end = end(&subject.log);
     assert_eq!(mark(&subject.fs, &subject.log), None, "nothing was synced before");
-    subject.put(10);
+    subject.put(1);
     assert_eq!(mark(&subject.fs, &subject.log), Some(first_end));
-    assert_eq!(subject.fs.syncs(), syncs + 11);
+    assert_eq!(subject.fs.syncs(), syncs + 2);
 
     let last_end = end(&subject.log);
     subject.log.save_committed(subject.log.last_log_id()).unwrap();
@@ -139,7 +139,7 @@ fn the_mark_shares_the_sync_of_a_group_once_per_interval() {
     assert_eq!(mark(&subject.fs, &subject.log), Some(last_end));
     assert_eq!(
         subject.fs.syncs(),
-        syncs + 12,
+        syncs + 3,
         "it shares the sync of the committed id"
     );
 

@@ -219,7 +219,10 @@ fn an_intact_directory_passes_and_is_not_changed() {
         let mut out = Vec::new();
         dump(fixture.path(), format, &mut out).unwrap();
         let text = String::from_utf8(out).unwrap();
-        assert!(text.contains("login_revision: 0, tag: None }, Txn("), "{text}");
+        assert!(
+            text.contains("login_revision: 0, tag: None, time_ms: 0 }, Txn("),
+            "{text}"
+        );
         // 39 records in the log, those of the snapshot that are not inline, and the index entries.
         assert!(text.lines().count() > 39 + 18 + 20);
         if format == DumpFormat::JsonLines {
