@@ -23,6 +23,8 @@ pub enum Entry {
 pub trait Cluster: Send + Sync {
     /// Returns whether the cluster serves strangers.
     fn entry(&self) -> Entry;
+    /// Whether the feature level still admits members of a release that knows no greeting.
+    fn may_have_old_members(&self) -> bool;
     /// Waits until authentication may have been enabled.
     fn users_changed(&self) -> BoxFuture<'static, ()>;
     /// Whether `certificate` is valid for the host of a member.

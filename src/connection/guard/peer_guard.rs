@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use aws_lc_rs::hmac::Key;
 use futures::future::BoxFuture;
@@ -26,6 +27,8 @@ pub struct PeerGuard {
     pub(super) cluster: Arc<dyn Cluster>,
     /// What the greetings of this node have shown, for as long as it does not know itself.
     heard: Mutex<Entry>,
+    /// Whether a port has not known the greeting.
+    has_found_old_port: AtomicBool,
     /// The addresses whose last greeting has not proven the secret.
     unproven: Mutex<BTreeSet<String>>,
 }
@@ -37,6 +40,7 @@ impl PeerGuard {
             options,
             cluster,
             heard: Mutex::new(Entry::Unknown),
+            has_found_old_port: AtomicBool::new(false),
             unproven: Mutex::default(),
         };
         // No closed cluster has such a member.
@@ -94,9 +98,17 @@ impl PeerGuard {
     pub(super) fn serves_strangers(&self) -> bool {
         match self.cluster.entry() {
             Entry::Empty | Entry::Open => true,
-            Entry::Unknown => *self.heard.lock() == Entry::Open,
+            Entry::Unknown => self.has_old_member() || *self.heard.lock() == Entry::Open,
             Entry::Closed => false,
         }
+    }
+
+    /// Whether a member runs a release that proves nothing. From the next feature level on, a port that does
+    /// not know the greeting belongs to some other program.
+    fn has_old_member(&self) -> bool {
+        self.has_found_old_port.load(Ordering::Relaxed)
+            && *self.heard.lock() != Entry::Closed
+            && self.cluster.may_have_old_members()
     }
 
     pub(super) fn requires_secret(&self) -> bool {
@@ -139,10 +151,12 @@ impl PeerGuard {
             return;
         }
         self.unproven.lock().insert(addr.to_owned());
-        // Only an open cluster can have such a member. If it has not caught up either, each would otherwise
-        // wait for the other.
-        if *heard == Entry::Unknown && reply.is_none_or(|reply| reply.entry != Entry::Closed) {
-            *heard = Entry::Open;
+        match reply {
+            None => self.has_found_old_port.store(true, Ordering::Relaxed),
+            // Only an open cluster can have a member with another secret. If it has not caught up either,
+            // each would otherwise wait for the other.
+            Some(reply) if *heard == Entry::Unknown && reply.entry != Entry::Closed => *heard = Entry::Open,
+            Some(_) => {}
         }
     }
 }

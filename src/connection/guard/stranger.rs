@@ -71,6 +71,10 @@ impl Stranger {
                 self.is_member.store(true, Ordering::Relaxed);
                 return Ok(());
             }
+            // A member that has not caught up may lack the newest members, and need them to elect a leader.
+            Some(certificate) if cluster.entry() == Entry::Unknown && certificate.has_hosts() => {
+                return Ok(());
+            }
             Some(_) => {
                 cluster.refresh_members();
                 format!(

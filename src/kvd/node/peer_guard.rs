@@ -163,16 +163,19 @@ impl Cluster for KnownCluster {
         };
         // First, because the users may arrive at any time.
         let has_caught_up = self.has_caught_up();
-        let is_closed = |store: Arc<StoreReader>| {
-            store.system().auth().is_enabled() && store.index().state().feature_level >= feature_level::V0_6
-        };
-        if store.upgrade().is_some_and(is_closed) {
+        let has_authentication = |store: Arc<StoreReader>| store.system().auth().is_enabled();
+        if store.upgrade().is_some_and(has_authentication) && !self.may_have_old_members() {
             Entry::Closed
         } else if has_caught_up {
             Entry::Open
         } else {
             Entry::Unknown
         }
+    }
+
+    fn may_have_old_members(&self) -> bool {
+        let store = self.store.get().and_then(Weak::upgrade);
+        store.is_none_or(|store| store.index().state().feature_level < feature_level::V0_6)
     }
 
     fn users_changed(&self) -> BoxFuture<'static, ()> {

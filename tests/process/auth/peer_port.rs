@@ -125,6 +125,33 @@ fn a_member_that_has_missed_auth_enable_serves_no_stranger() {
     }
 }
 
+/// Regression: the member took the other program for a member of 0.5, which proves nothing.
+#[test]
+fn another_program_on_the_port_of_a_stopped_member_opens_no_peer_port() {
+    let mut cluster = with_defaults(3).start_and_serve();
+    block_on(async {
+        cluster.wait_caught_up().await;
+        cluster.nodes[0].stop();
+        cluster.kill_all();
+        let listener = tokio::net::TcpListener::bind(&cluster.nodes[1].peer)
+            .await
+            .unwrap();
+        cluster.nodes[0].start();
+        // The greeting, and then the attempt without one.
+        for _ in 0..2 {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            socket
+                .write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+                .await
+                .unwrap();
+            let _ = tokio::io::copy(&mut socket, &mut tokio::io::sink()).await;
+        }
+        let conn = cluster.nodes[0].conn();
+        retry("the status", || conn.status()).await;
+        assert_closed(&cluster.nodes[0]).await;
+    });
+}
+
 #[test]
 fn members_with_different_secrets_work_but_cannot_enable_authentication() {
     let mut cluster = with_defaults(3);

@@ -5,6 +5,7 @@ use std::path::Path;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use tokio_rustls::server::TlsStream;
+use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use super::TlsAcceptor;
 use crate::{AllowedNames, TlsError, files};
@@ -22,6 +23,18 @@ impl ClientCertificate {
     /// Reads a PEM file. Errors: it is missing or invalid.
     pub fn read(file: &Path) -> Result<Self, TlsError> {
         files::own_certificates(file, &files::read(file)?).map(Self)
+    }
+
+    /// Whether it names any host or IP address, as the certificate of a server does.
+    pub fn has_hosts(&self) -> bool {
+        let parsed = self.0.first().and_then(|own| X509Certificate::from_der(own).ok());
+        let Some((_, certificate)) = parsed else {
+            return false;
+        };
+        let is_host =
+            |name: &GeneralName<'_>| matches!(name, GeneralName::DNSName(_) | GeneralName::IPAddress(_));
+        let names = certificate.subject_alternative_name().ok().flatten();
+        names.is_some_and(|names| names.value.general_names.iter().any(is_host))
     }
 
     /// Whether it is valid for this host name or IP address.
