@@ -56,8 +56,8 @@ impl Encoding {
             Encoding::Hex => encode_hex(bytes),
             Encoding::Base64 => BASE64_STANDARD.encode(bytes),
             Encoding::Auto | Encoding::Utf8 | Encoding::Escape => {
+                let text = escape_if(bytes, is_invisible);
                 // Trailing spaces would vanish in the padding of a table.
-                let text = escape(bytes);
                 let visible = text.trim_end();
                 visible.to_owned() + &escape_bytes(&text.as_bytes()[visible.len()..])
             }
@@ -136,6 +136,20 @@ fn decode_hex(text: &str) -> Option<Vec<u8>> {
 
 /// Returns one line of text, with backslashes and unprintable bytes escaped.
 pub fn escape(bytes: &[u8]) -> String {
+    escape_if(bytes, char::is_control)
+}
+
+/// Whether a character shows as nothing, or like an ordinary space.
+fn is_invisible(c: char) -> bool {
+    if c.is_ascii() {
+        return c.is_control();
+    }
+    // Rust escapes such characters. After a letter, it leaves combining marks alone.
+    let text = format!("a{c}");
+    !text.escape_debug().eq(text.chars())
+}
+
+fn escape_if(bytes: &[u8], is_unprintable: fn(char) -> bool) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
@@ -144,7 +158,7 @@ pub fn escape(bytes: &[u8]) -> String {
                 '\n' => text.push_str("\\n"),
                 '\r' => text.push_str("\\r"),
                 '\t' => text.push_str("\\t"),
-                c if c.is_control() => text += &escape_bytes(c.encode_utf8(&mut [0; 4]).as_bytes()),
+                c if is_unprintable(c) => text += &escape_bytes(c.encode_utf8(&mut [0; 4]).as_bytes()),
                 c => text.push(c),
             }
         }
@@ -230,6 +244,11 @@ mod tests {
             "caf\u{e9} \\\\x"
         );
         assert_eq!(Encoding::Auto.encode(b" a b "), " a b\\x20");
+        assert_eq!(
+            Encoding::Auto.encode("\u{feff}a\u{a0}b\u{202e}".as_bytes()),
+            r"\xef\xbb\xbfa\xc2\xa0b\xe2\x80\xae"
+        );
+        assert_eq!(Encoding::Auto.encode("山田 हिन्दी".as_bytes()), "山田 हिन्दी");
         assert_eq!(Encoding::Auto.encode(b"a\x00\xffb"), "a\\x00\\xffb");
         let json = Encoding::Auto.json(b"a\nb");
         assert_eq!((json.text.as_str(), json.encoding), ("a\nb", "utf8"));

@@ -3,6 +3,7 @@
 
 use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgMatches, Command, CommandFactory};
+use nezha_support::console::exit_with;
 
 use crate::cmd::Cli;
 
@@ -57,13 +58,24 @@ pub fn parse() -> ArgMatches {
     command
         .try_get_matches_from(crate::cmd::bench::translated_args())
         .unwrap_or_else(|error| match explain(&error) {
-            Some(text) => clap::Error::raw(error.kind(), text + "\n").exit(),
-            None => error.exit(),
+            Some(text) => exit_with(&clap::Error::raw(ErrorKind::InvalidValue, text)),
+            None => exit_with(&error),
         })
+}
+
+/// Whether `-h` or `--help` stands where `put` expects its value, as in `kvctl put KEY "$text"`.
+fn is_help_a_value() -> bool {
+    let command = Cli::command().mut_subcommand("put", |put| put.disable_help_flag(true));
+    command.try_get_matches().is_ok()
 }
 
 /// Returns a better message for a mistake that users of other programs make.
 fn explain(error: &clap::Error) -> Option<String> {
+    if error.kind() == ErrorKind::DisplayHelp && is_help_a_value() {
+        return Some(
+            "nothing was written: put -- before a value like this, or run `kvctl put --help`".into(),
+        );
+    }
     if let Some((words, advice)) = find_etcdctl_words(error) {
         return Some(format!("`{words}` belongs to etcdctl: {advice}"));
     }

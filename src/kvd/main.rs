@@ -163,8 +163,9 @@ fn main() {
     if program.ends_with("etcd") {
         nezha_store::exit_process(nezha::run_as_etcd(VERSION, parts));
     }
-    let matches = nezha_support::manual::join_help_lines(Cli::command()).get_matches();
-    let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let matches = nezha_support::manual::join_help_lines(Cli::command()).try_get_matches();
+    let cli = matches.and_then(|matches| Cli::from_arg_matches(&matches));
+    let cli = cli.unwrap_or_else(|error| nezha_support::console::exit_with(&error));
     let code = match cli.command {
         None => nezha::run_process("kvd", cli.serve, parts),
         Some(KvdCommand::Serve(options)) => nezha::run_process("kvd", *options, parts),

@@ -106,7 +106,7 @@ fn fault_advice(fault: MemberFault) -> &'static str {
         }
         MemberFault::DiskFull => {
             "Delete keys, enlarge the disk, or remove other files from it. Never delete files of the \
-             data directory."
+             data directory, except the folders removed-N."
         }
         MemberFault::DiskHang => {
             "Check the disk of the member, and the log of its kernel. If the disk does not recover, stop \

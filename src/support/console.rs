@@ -22,6 +22,15 @@ pub fn escape_controls(text: &str) -> Cow<'_, str> {
     escaped.into()
 }
 
+/// Prints the help or the error that `error` stands for, and exits. An error quotes the user's arguments.
+pub fn exit_with(error: &clap::Error) -> ! {
+    if !error.use_stderr() {
+        error.exit();
+    }
+    crate::errln!("{}", error.render().to_string().trim_end());
+    std::process::exit(error.exit_code())
+}
+
 /// Prints to stdout, with control characters escaped and followed by a newline. Ignores errors.
 #[macro_export]
 macro_rules! outln {

@@ -45,10 +45,31 @@ fn values_are_unchanged() {
     assert_eq!(
         std::fs::read_dir(directory.path()).unwrap().count(),
         2,
-        "the .partial file must be deleted"
+        "the temporary file must be deleted"
     );
     server.run_with_input(&["put", "empty", "-"], b"").is(0, "OK\n");
     server.run(&["get", "empty"]).is(0, "");
+}
+
+/// Regression: the link was replaced, and its target kept the old content.
+#[test]
+fn the_output_file_may_be_a_link_or_a_pipe() {
+    let server = Kvd::start();
+    server.insert(&[("key", "new")]);
+    let directory = tempfile::tempdir().unwrap();
+    let [file, to_file, to_pipe] = ["file", "to-file", "to-pipe"].map(|name| directory.path().join(name));
+    std::fs::write(&file, "old").unwrap();
+    for (link, target, stdout) in [
+        (to_file, &*file, ""),
+        (to_pipe, "/proc/self/fd/1".as_ref(), "new"),
+    ] {
+        std::os::unix::fs::symlink(target, &link).unwrap();
+        server
+            .run(&["get", "key", "-o", link.to_str().unwrap()])
+            .is(0, stdout);
+        assert!(link.is_symlink());
+    }
+    assert_eq!(std::fs::read_to_string(file).unwrap(), "new");
 }
 
 #[test]

@@ -176,6 +176,7 @@ fn debug_prints_the_settings() {
 fn invalid_usage() {
     for args in [
         &["put", "k"][..],
+        &["put", "k", "-h"],
         &["frobnicate"],
         &["lock", "name"],
         &["watch", "k", "--from-revision", "0"],

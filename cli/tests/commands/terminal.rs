@@ -86,6 +86,7 @@ fn no_output_has_control_characters() {
             &["diff", "a", "--revision", "1"],
             &["role", "add", &format!("{odd}{format}")],
             &["member", "remove", odd],
+            &["get", "key", "[31m\u{9b}"],
         ] {
             let output = server.run(&[args, &["-w", format]].concat());
             let text = output.text().to_owned() + &output.stderr;

@@ -124,9 +124,14 @@ pub fn print_each(context: &Context, outcomes: Vec<(String, Outcome)>) -> Result
             print(format_table(format, &["ENDPOINT", "RESULT", "ERROR"], rows.collect()).as_bytes())?;
         }
         Format::Simple => {
+            let has_success = outcomes.iter().any(|(_, outcome)| outcome.error.is_none());
             for (endpoint, outcome) in each {
                 match &outcome.error {
                     None => print_line(&format!("{endpoint}: {}", outcome.text))?,
+                    // The whole error would say that nothing was changed.
+                    Some(CliError::Client(_)) if has_success => {
+                        nezha_support::errln!("{endpoint} failed: {}", outcome.text);
+                    }
                     Some(error) => nezha_support::errln!("{error}"),
                 }
             }

@@ -1,11 +1,11 @@
 use std::fs::File;
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use nezha_client::VersionedValue;
 use serde::Serialize;
+use tempfile::NamedTempFile;
 
 use crate::args::{Consistency, Format};
 use crate::context::Context;
@@ -157,26 +157,18 @@ fn print_value(
 }
 
 /// Writes a temporary file and renames it, so that an interrupted command leaves no partial file. Only the
-/// user can read it.
+/// user can read it. A link, a pipe or a device at `path` is written to, and stays what it is.
 fn write_file(path: &Path, value: &[u8]) -> Result<(), CliError> {
-    let what = || format!("write {}", path.display());
-    let mut partial = path.as_os_str().to_owned();
-    partial.push(".partial");
-    let partial = PathBuf::from(partial);
     let write = || -> std::io::Result<()> {
-        // An existing file would keep its permissions.
-        let _ = std::fs::remove_file(&partial);
-        let mut file = File::options()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(&partial)?;
+        if path.metadata().is_ok_and(|found| !found.is_file()) {
+            return File::options().write(true).open(path)?.write_all(value);
+        }
+        let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+        let mut file = NamedTempFile::new_in(target.parent().unwrap_or(&target))?;
         file.write_all(value)?;
-        file.sync_all()?;
-        std::fs::rename(&partial, path)
+        file.as_file().sync_all()?;
+        file.persist(&target)?;
+        Ok(())
     };
-    write().map_err(|error| {
-        let _ = std::fs::remove_file(&partial);
-        CliError::io(what())(error)
-    })
+    write().map_err(CliError::io(format!("write {}", path.display())))
 }

@@ -410,7 +410,7 @@ async fn print_guide(options: &LocalOptions, tls: Option<&ClusterCertificates>, 
     let pid = members[0].dir.join("kvd.pid");
     errln!(
         "  kill -9 $(cat {})        kill a node; the cluster continues to serve\n",
-        pid.display()
+        shell::word(pid.display())
     );
     match &options.data_dir {
         Some(dir) => errln!("Press Ctrl-C to stop. The data remains in {}.", dir.display()),

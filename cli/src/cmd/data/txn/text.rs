@@ -17,6 +17,9 @@ pub fn parse(text: &str) -> Result<TxnRequest, String> {
         if text.trim_ascii_end().contains('\r') {
             return Err(line.error("expected lines that end with LF or CRLF, but found a lone CR"));
         }
+        if text.contains('\x0c') {
+            return Err(line.error("found a form feed; write it as \\x0c in double quotes"));
+        }
         if line.rest().is_empty() {
             lists_ended += 1;
             continue;
@@ -291,6 +294,7 @@ mod tests {
                 "# a\r\rput k v\r",
                 "line 1, column 1: expected lines that end with LF",
             ),
+            ("\ndel a\x0cc", "line 2, column 1: found a form feed"),
             ("\n\n\nget k", "line 4, column 1: expected the end of the input"),
         ];
         for (text, expected) in cases {
