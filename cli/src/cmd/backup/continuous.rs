@@ -102,8 +102,12 @@ pub async fn run(context: &Context, args: &RunArgs) -> Result<(), CliError> {
 
 /// Logs `error` and waits, or returns it if it is permanent.
 async fn pause_or_fail(error: CliError, delay: Duration) -> Result<(), CliError> {
-    use BackupError::{Invalid, OtherCluster};
-    if error.exit() == Exit::Denied || matches!(error, CliError::Backup(Invalid { .. } | OtherCluster { .. }))
+    use BackupError::{Exists, Invalid, OtherCluster};
+    if error.exit() == Exit::Denied
+        || matches!(
+            error,
+            CliError::Backup(Exists(_) | Invalid { .. } | OtherCluster { .. })
+        )
     {
         return Err(error);
     }
