@@ -156,8 +156,8 @@ pub const PREPARED_BIT: u32 = 1;
 pub const COMPRESSED_BIT: u32 = 2;
 /// Format version of a segment with a durable mark, without the two bits.
 pub const MARKED_VERSION: u32 = 8;
-/// Highest format version that this build reads and writes.
-pub const VERSION: u32 = MARKED_VERSION | PREPARED_BIT | COMPRESSED_BIT;
+/// Highest format version that this build reads and writes, with a mark and both bits.
+pub const VERSION: u32 = 11;
 /// Magic number at the start of a segment.
 pub const SEGMENT_MAGIC: [u8; 8] = *b"NEZHALOG";
 /// Magic number at the start of a durable mark.
