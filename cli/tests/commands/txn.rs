@@ -35,18 +35,18 @@ fn text_transactions() {
 }
 
 #[test]
-fn a_transaction_prints_the_undo_of_each_delete() {
+fn a_transaction_prints_the_undo_of_each_deleted_prefix() {
     let server = Kvd::start();
     server.insert(&[("a/1", "1"), ("b/1", "2"), ("c", "3"), ("d", "4")]);
     let input = "version('c') = 0\n\n\ndel --prefix a/\ndel --prefix absent/\ndel c\ndel --prefix b/";
-    for (input, ranges) in [(input, 3), ("\ndel --all", 1)] {
+    for (input, ranges) in [(input, 2), ("\ndel --all", 1)] {
         let output = server.run_with_input(&["txn"], input.as_bytes());
         assert_eq!(undo_commands(&output).len(), ranges, "{output:?}");
         for line in undo_commands(&output) {
             let restored = paste(line);
             assert_eq!(restored.code, Some(0), "{restored:?}");
         }
-        server.run(&["scan"]).is(0, "a/1\t1\nb/1\t2\nc\t3\nd\t4\n");
+        server.run(&["scan"]).is(0, "a/1\t1\nb/1\t2\nd\t4\n");
     }
 }
 

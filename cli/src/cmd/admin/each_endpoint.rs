@@ -130,7 +130,7 @@ pub fn print_each(context: &Context, outcomes: Vec<(String, Outcome)>) -> Result
                     None => print_line(&format!("{endpoint}: {}", outcome.text))?,
                     // The whole error would say that nothing was changed.
                     Some(CliError::Client(_)) if has_success => {
-                        nezha_support::errln!("{endpoint} failed: {}", outcome.text);
+                        nezha_support::errln!("{endpoint}: failed: {}", outcome.text);
                     }
                     Some(error) => nezha_support::errln!("{error}"),
                 }

@@ -56,7 +56,7 @@ spaces; double quotes allow Go escapes such as \\n, \\xNN and \\\".
 
 Prints SUCCESS or FAILURE, a blank line, and the result of each request, with rows as in `kvctl scan`.
 Unlike etcdctl, it exits with 1 if a comparison was false, in which case the second list of requests has
-run. For each delete whose values are still in the history, it prints an undo command to
+run. For each deleted prefix or range whose values are still in the history, it prints an undo command to
 stderr.
 JSON keys: succeeded, responses, cluster_id, node_id, term, revision; of a response: request, rows (of get,
 or with --prev-kv), count (with --count-only), deleted (of del).";
@@ -113,7 +113,7 @@ enum Summary {
     Put,
     Del {
         deleted: i64,
-        /// The request, if it has deleted keys.
+        /// The request, if it has deleted keys of a range.
         #[serde(skip)]
         range: Option<DeleteRangeRequest>,
     },
@@ -212,7 +212,7 @@ impl RequestResult {
             ),
             (Request::RequestDeleteRange(del), Response::ResponseDeleteRange(response)) => {
                 let deleted = response.deleted;
-                let range = (deleted > 0).then(|| del.clone());
+                let range = (deleted > 0 && !del.range_end.is_empty()).then(|| del.clone());
                 (
                     Summary::Del { deleted, range },
                     del.prev_kv.then_some(response.prev_kvs),
