@@ -283,7 +283,12 @@ mod tests {
         let keys = numbered_keys(8000);
         write(&index, &keys, true);
         drop(index);
-        let index = RocksIndex::open(dir.path(), &RocksOptions::default()).unwrap();
+        // A compaction would replace the table, and with it the cached blocks.
+        let settings = RocksOptions::default();
+        let mut options = settings.build();
+        options.set_disable_auto_compactions(true);
+        let budget = super::super::own_budget(dir.path()).unwrap();
+        let index = RocksIndex::open_with(dir.path(), options, &settings, budget).unwrap();
         // The memtable must not hide the table's missing blocks.
         write(&index, &keys[7990..], true);
         index.get(&keys[0]).unwrap();
