@@ -8,6 +8,7 @@ use std::process::Command;
 
 use nezha_client::{Client, ClientOptions};
 use nezha_jepsen::random;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::auth::{enable, password, run_as, with_users};
@@ -315,6 +316,41 @@ fn an_undelete_leaves_later_writes_alone() {
     contains(&text, &["conflict b2", "conflict b3", "conflict b4"]);
     contains(&text, &["restored: 1, skipped: 0, conflicts: 3"]);
     run(&server, 0, "scan").is(0, "b1\told\nb2\tnew\nb6\tnew\ns\tnew\nt\tnew\n");
+}
+
+/// Regression: the printed command reported the keys of the last transaction as conflicts.
+#[test]
+fn an_interrupted_undelete_prints_the_command_for_the_remaining_keys() {
+    let server = Kvd::start_with("--max-txn-ops=1");
+    let row = |number| format!("{}\n", json!({ "key": format!("k{number:04}"), "value": "old" }));
+    let rows = String::from_iter((0..500).map(row));
+    assert_eq!(
+        server.run_with_input(&["load", "-"], rows.as_bytes()).code,
+        Some(0)
+    );
+    let before = run(&server, 0, "scan");
+    let revision = run(&server, 0, "del --prefix k -w json").json()["revision"].to_string();
+    let args = [
+        "--endpoints",
+        &server.endpoint,
+        "undelete",
+        "--prefix",
+        "k",
+        "--revisions",
+        &revision,
+    ];
+    let mut child = command(&args, &[]).spawn().unwrap();
+    while server.run(&["get", "k0000"]).code == Some(1) && child.try_wait().unwrap().is_none() {}
+    // On a busy machine, the undelete may have finished already.
+    if child.try_wait().unwrap().is_none() {
+        kill_process(Pid::from_child(&child), Signal::TERM).unwrap();
+    }
+    let stderr = String::from_utf8(child.wait_with_output().unwrap().stderr).unwrap();
+    if let Some((_, line)) = stderr.split_once("to finish it, run ") {
+        let finished = paste(line);
+        assert_eq!(finished.code, Some(0), "{stderr}{finished:?}");
+    }
+    run(&server, 0, "scan").is(0, before.text());
 }
 
 #[test]

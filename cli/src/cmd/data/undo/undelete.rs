@@ -190,9 +190,14 @@ impl Undelete<'_> {
         let client = &self.context.client;
         let current = probe_revision(client, &self.range, 0).await?;
         self.deletes.catch_up(current).await?;
+        let mut in_flight = None;
         for batch in plan.into_batches(limits) {
             let batch = batch?;
             writer.set_resume(format!("run {}", self.command_from(&batch[0].key)));
+            // An interrupt exits here, between two batches. The printed command would otherwise take the keys
+            // of the last one for conflicts.
+            drop(in_flight.take());
+            in_flight = Some(self.context.progress.delay_exit().await);
             let is_deleted_again = |step: &Step| self.deletes.is_deleted_again(&step.key);
             let (conflicts, batch): (Vec<_>, _) = batch.into_iter().partition(is_deleted_again);
             for step in conflicts {
@@ -211,6 +216,7 @@ impl Undelete<'_> {
                 }
             }
         }
+        self.context.progress.set("the undelete has finished");
         Ok(())
     }
 
