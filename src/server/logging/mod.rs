@@ -4,11 +4,12 @@
 pub mod audit;
 mod repeats;
 
-use std::io::{self, IsTerminal, Write, stderr};
+use std::io::{self, Write, stderr};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 use nezha_config::{Config, LogFormat};
+use nezha_support::console::escape_controls;
 use parking_lot::Mutex;
 pub use repeats::UNLIMITED;
 use repeats::{Repeats, WINDOW};
@@ -47,7 +48,7 @@ impl<W: Write> Write for Output<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // Each call has one whole line.
         let line = nezha_api::errors::translate(String::from_utf8_lossy(bytes).into_owned());
-        self.to.write_all(line.as_bytes())?;
+        self.to.write_all(escape_controls(&line).as_bytes())?;
         Ok(bytes.len())
     }
 
@@ -143,7 +144,7 @@ pub fn start(config: &Config) -> Result<(), String> {
     *WRITER.lock() = Some(writer);
     nezha_store::BEFORE_EXIT.get_or_init(|| flush);
     let lines = match config.log_format {
-        LogFormat::Text => lines.with_ansi(stderr().is_terminal()).boxed(),
+        LogFormat::Text => lines.with_ansi(false).boxed(),
         LogFormat::Json => lines.json().flatten_event(true).boxed(),
     };
     let (filter, handle) = reload::Layer::new(filter);
@@ -243,6 +244,16 @@ mod tests {
         }
         assert_eq!(parse("nehza=debug").unwrap().to_string(), "nehza=debug,warn");
         assert_eq!(parse("error").unwrap().to_string(), "error");
+    }
+
+    #[test]
+    fn a_line_has_no_control_characters() {
+        let mut output = Output {
+            to: Vec::new(),
+            _running: channel().0,
+        };
+        output.write_all(b"dir=a\x1b[2J\n").unwrap();
+        assert_eq!(output.to, b"dir=a\\u001b[2J\n");
     }
 
     /// Blocks until the test ends, as a full pipe without a reader does.

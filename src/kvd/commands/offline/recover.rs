@@ -86,11 +86,7 @@ impl Loss {
 
 impl fmt::Display for Loss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "all writes after log index {}, if there were any",
-            self.kept_index
-        )?;
+        write!(f, "all writes after log index {}", self.kept_index)?;
         let lists = [
             (", among them those of", &self.undone_keys),
             (
