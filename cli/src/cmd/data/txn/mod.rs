@@ -4,7 +4,7 @@ mod line;
 mod request;
 mod text;
 
-use std::io::{self, IsTerminal};
+use std::io::{self, BufRead, IsTerminal};
 use std::path::PathBuf;
 
 use clap::Args;
@@ -180,12 +180,13 @@ pub async fn run(context: &Context, args: TxnArgs) -> Result<(), CliError> {
 
 /// Reads the three lists from stdin, each after a prompt.
 fn ask_for_lists() -> io::Result<String> {
+    let mut stdin = nezha_client::text::stream(io::stdin());
     let mut input = String::new();
     for list in ["comparisons", "requests if all are true", "requests otherwise"] {
         nezha_support::errln!("{list} (a blank line ends the list):");
         loop {
             let start = input.len();
-            if io::stdin().read_line(&mut input)? == 0 {
+            if stdin.read_line(&mut input)? == 0 {
                 return Ok(input);
             }
             if input[start..].trim_ascii().is_empty() {
