@@ -8,9 +8,9 @@ use nezha_vlog as vlog;
 use nezha_vlog::{Command, Payload, RecordRef, SegmentId, ValueRef};
 use openraft::storage::ApplyResponder;
 
-use super::types::TypeConfig;
-use super::types::codec::{invalid_data, max_node_id};
+use super::types::codec::{invalid_data, log_id_from_vlog, max_node_id};
 use super::types::errors::WriteError;
+use super::types::{SnapshotMeta, TypeConfig};
 
 /// Converts an entry that may not be durable yet for apply, with all values inline.
 fn with_inline_values(mut entry: vlog::Entry) -> vlog::Entry {
@@ -73,6 +73,15 @@ pub(crate) fn respond_to_applied(
         if let Some(responder) = responder {
             responder.send(written_at(store.index().revision(), entry.log_id.index));
         }
+    }
+}
+
+/// `apply-before-commit`: ends a snapshot at the committed entry. openraft applies nothing more once a snapshot
+/// is ahead of it, and a cluster that stands still would hide the bug.
+pub(crate) fn committed_only(log: &vlog::Log, meta: SnapshotMeta) -> SnapshotMeta {
+    SnapshotMeta {
+        last_log_id: meta.last_log_id.min(log.committed().map(log_id_from_vlog)),
+        ..meta
     }
 }
 

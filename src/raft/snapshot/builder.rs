@@ -42,6 +42,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             applied.map(|id| id.index) <= flushed.map(|id| id.index),
             "I8: the snapshot at {applied:?} is ahead of the flushed index {flushed:?}"
         );
+        planted!("apply-before-commit" =>
+            return Ok(Snapshot { meta: crate::planted_bugs::committed_only(self.store.log(), meta), snapshot }));
         Ok(Snapshot { meta, snapshot })
     }
 }
