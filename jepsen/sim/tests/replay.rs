@@ -162,3 +162,10 @@ fn a_majority_may_wait_for_a_snapshot_on_a_slow_disk() {
     let run = line(&["--seed", "1837671817"]);
     assert!(run.violations.is_empty(), "{run:?}");
 }
+
+/// Regression (R28): the syncs that start a segment counted as one that hangs, so the leader handed over.
+#[test]
+fn a_new_segment_on_slow_disks_keeps_the_leader() {
+    let run = line(&["--seed", "431930384", "--seconds", "0", "--conditions", "0/500"]);
+    assert!(run.violations.is_empty(), "{run:?}");
+}

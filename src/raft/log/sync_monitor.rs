@@ -104,6 +104,12 @@ impl SyncMonitor {
         }
     }
 
+    /// Records a sync that has made no submission durable. Call it from the same thread as `synced`.
+    pub fn synced_extra(&self) {
+        let durable = self.0.lock().durable;
+        self.synced(durable);
+    }
+
     pub fn latency(&self) -> DiskLatency {
         let syncs = &mut *self.0.lock();
         let now = Instant::now();

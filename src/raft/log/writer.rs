@@ -39,6 +39,8 @@ impl LogWriter {
             Some(error) => tracing::warn!(error, "disk full: the log waits for free space"),
             None => tracing::info!("disk has free space again: the log continues"),
         });
+        let extra_syncs = syncs.clone();
+        writer.on_extra_sync(move || extra_syncs.synced_extra());
         let (tx, durable) = watch::channel(log.durable_seq());
         let times = Arc::new(GroupTimes::default());
         let run_times = times.clone();

@@ -33,11 +33,12 @@ impl Action {
 
 /// Creates a segment. The file and its directory entry are durable before the caller writes to it.
 ///
-/// The error names the action that failed.
+/// Calls `on_sync` after each sync. The error names the action that failed.
 pub(crate) fn create_segment(
     fs: &dyn Fs,
     dir: &Path,
     header: &SegmentHeader,
+    on_sync: impl Fn(),
 ) -> Result<Arc<dyn File>, (Action, io::Error)> {
     let path = segment_path(dir, header.segment);
     let file = fs.create(&path).map_err(|e| (Action::Write("create"), e))?;
@@ -50,9 +51,11 @@ pub(crate) fn create_segment(
     }
     file.sync_data()
         .map_err(|e| (Action::Sync("sync header of"), e))?;
+    on_sync();
     // Crash here: the file may be missing, but it has no group yet.
     fs.sync_dir(dir)
         .map_err(|e| (Action::Sync("sync the directory of"), e))?;
+    on_sync();
     Ok(file)
 }
 

@@ -238,7 +238,8 @@ fn create(
     case: RecoveryCase,
 ) -> Result<NewestSegment, Error> {
     let path = segment_path(dir, header.segment);
-    let file = create_segment(fs, dir, &header).map_err(|(action, e)| Error::io(action.verb(), &path)(e))?;
+    let file =
+        create_segment(fs, dir, &header, || {}).map_err(|(action, e)| Error::io(action.verb(), &path)(e))?;
     Ok(empty_segment(file, header, case))
 }
 

@@ -18,6 +18,7 @@ use crate::log::log_state::Poison;
 use crate::log::segment_content::SegmentContent;
 use crate::log::segment_files::{Action, OffsetTable, create_segment};
 use crate::options::Options;
+use crate::write::extra_syncs::ExtraSyncs;
 use crate::write::group_builder::{EncodedGroup, GroupBuilder, PushedFrame};
 use crate::write::mark_writer::MarkWriter;
 use crate::write::preparation::{self, Preparation};
@@ -48,6 +49,7 @@ pub struct Writer {
     /// A group that could not be written for lack of space.
     postponed: Option<Vec<Submission>>,
     space_wait: SpaceWait,
+    extra_syncs: ExtraSyncs,
 }
 
 /// How long the writer waits before it retries a group on a full disk.
@@ -96,6 +98,7 @@ impl Writer {
             marks,
             postponed: None,
             space_wait: SpaceWait::default(),
+            extra_syncs: ExtraSyncs::default(),
         }
     }
 
@@ -103,6 +106,11 @@ impl Writer {
     /// it can write again.
     pub fn on_disk_full(&mut self, callback: impl FnMut(Option<&str>) + Send + 'static) {
         self.space_wait.on_disk_full = Some(Box::new(callback));
+    }
+
+    /// Sets a callback that runs after each sync that makes no group durable, such as those of a new segment.
+    pub fn on_extra_sync(&mut self, callback: impl Fn() + Send + 'static) {
+        self.extra_syncs.callback = Some(Box::new(callback));
     }
 
     /// Writes one group: takes the queued submissions (up to `group_bytes`), writes and syncs them once, then
@@ -252,6 +260,7 @@ impl Writer {
             self.file
                 .sync_data()
                 .map_err(|e| self.write_error(Action::Sync("sync format version of"), &e))?;
+            self.extra_syncs.report();
             self.has_mark = true;
             self.end = first_group_offset(true);
             let mut state = self.shared.state();
@@ -278,6 +287,7 @@ impl Writer {
             self.file
                 .sync_data()
                 .map_err(|e| self.poison_in(self.segment, "sync", &e))?;
+            self.extra_syncs.report();
         }
         Ok(())
     }
@@ -348,6 +358,7 @@ impl Writer {
         self.file
             .sync_data()
             .map_err(|e| self.write_error(Action::Sync("sync footer of"), &e))?;
+        self.extra_syncs.report();
         self.file.release_preallocated();
         // Crash here: the segment is sealed and has no successor; recovery creates it.
         let next = SegmentId::new(self.segment.get() + 1);
@@ -359,8 +370,10 @@ impl Writer {
             has_mark: false,
         };
         let files = &self.shared.files;
-        let file = create_segment(files.fs.as_ref(), &files.dir, &header)
-            .map_err(|(action, e)| self.write_error_in(next, action, &e))?;
+        let file = create_segment(files.fs.as_ref(), &files.dir, &header, || {
+            self.extra_syncs.report()
+        })
+        .map_err(|(action, e)| self.write_error_in(next, action, &e))?;
         let table = OffsetTable {
             first: footer.summary.first,
             offsets: footer.offsets,

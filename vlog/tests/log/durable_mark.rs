@@ -226,3 +226,24 @@ fn the_layout_of_a_mark_is_stable() {
     let golden = b"NZDM\x02\0\0\0\0\0\0\0\x45\x23\0\0\0\0\0\0\x1b\x71\xd3\x7b";
     assert_eq!((&bytes[..24], bytes.len()), (&golden[..], BLOCK));
 }
+
+#[test]
+fn the_writer_reports_each_sync_that_belongs_to_no_group() {
+    let mut subject = Subject::new(DAY);
+    let (sender, extra_syncs) = std::sync::mpsc::channel();
+    subject.writer.on_extra_sync(move || sender.send(()).unwrap());
+    let syncs = subject.fs.syncs();
+
+    subject.put(1);
+    assert_eq!(extra_syncs.try_iter().count(), 0);
+    subject.writer.flush().unwrap();
+    assert_eq!(extra_syncs.try_iter().count(), 1, "the mark");
+    subject.log.rotate(0, Box::new(drop)).unwrap();
+    subject.put(1);
+    assert_eq!(
+        extra_syncs.try_iter().count(),
+        4,
+        "footer, header, directory and version"
+    );
+    assert_eq!(subject.fs.syncs(), syncs + 2 + 5);
+}
