@@ -23,7 +23,7 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Request;
 
-use crate::integrity::corruption::log_files;
+use crate::integrity::corruption::active_log;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Time after which a stale read returns what its member has.
@@ -31,7 +31,7 @@ const REVISION_WAIT: Duration = Duration::from_secs(1);
 
 /// Delays each sync of the log of a member, and so its apply.
 pub fn slow_down(cluster: &mut Cluster, member: usize, delay: Duration) -> Tracer {
-    let log = log_files(&cluster.nodes[member].dir).pop().expect("a log file");
+    let log = active_log(&cluster.nodes[member].dir);
     let injection = format!("fdatasync:delay_enter={}", delay.as_micros());
     let pid = cluster.nodes[member].process().pid();
     Tracer::inject_into(pid, cluster.root().join("trace"), &injection, &log).unwrap()

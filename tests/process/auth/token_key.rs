@@ -6,7 +6,7 @@ use nezha_jepsen::cluster::{Cluster, Node};
 
 use super::scenario;
 use super::session::{INVALID_TOKEN, NO_USER, OK, Session};
-use crate::integrity::corruption::log_files;
+use crate::integrity::corruption::active_log;
 
 /// Returns the 32 bytes after each start of a field that has such a length.
 fn keys(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
@@ -33,7 +33,7 @@ fn a_backup_has_no_key_and_a_new_key_ends_all_tokens() {
         while let Some(Ok(Item::Data { data, .. })) = items.recv().await {
             backup.extend(data);
         }
-        let log = std::fs::read(&log_files(&node.dir)[0]).unwrap();
+        let log = std::fs::read(active_log(&node.dir)).unwrap();
         assert!(keys(&log).count() > 0 && backup.windows(5).any(|name| name == b"alice"));
         assert!(keys(&log).all(|key| keys(&backup).all(|copy| copy != key)));
 

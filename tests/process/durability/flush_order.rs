@@ -14,7 +14,7 @@ use rustix::process::Signal;
 
 use crate::harness::load::Ledger;
 use crate::harness::random;
-use crate::integrity::corruption::log_files;
+use crate::integrity::corruption::active_log;
 
 /// Timeout of the flush.
 const FLUSH_PATIENCE: Duration = Duration::from_secs(6);
@@ -38,7 +38,7 @@ pub fn fault_after_cut(program: PathBuf, env: &[(String, String)], seed: u64) ->
         }
         cluster.wait_caught_up().await;
         let before = cluster.status(at).await;
-        let log = log_files(&cluster.nodes[at].dir).pop().expect("a log file");
+        let log = active_log(&cluster.nodes[at].dir);
         let pid = cluster.nodes[at].process().pid();
         let path = log.to_str().expect("UTF-8").to_string();
         // From now on each sync of the log takes eight seconds. Other syncs are not delayed.

@@ -14,6 +14,7 @@ use super::write_ids::wait_for_ids;
 use crate::auth::scenario;
 use crate::auth::session::{PASSWORD, Reply, Session, number};
 use crate::harness::random::value_of;
+use crate::integrity::corruption::{active_log, log_files, wait_for_log};
 
 const WRONG_DIRECTORY: i32 = 13;
 
@@ -117,7 +118,11 @@ fn a_member_ends_when_its_data_directory_is_gone() {
     let rename = |dir: &Path| fs::rename(dir, dir.with_extension("moved")).unwrap();
     for lose in [delete_segments, replace_log, rename] {
         let mut cluster = Cluster::serving(1);
-        lose(&cluster.nodes[0].dir);
+        let dir = &cluster.nodes[0].dir;
+        // GC deletes the first segment of a new node.
+        let active = [active_log(dir)];
+        wait_for_log(dir, |_, _| log_files(dir) == active);
+        lose(dir);
         assert_ends_without_directory(&mut cluster);
     }
 }

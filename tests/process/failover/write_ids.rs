@@ -27,7 +27,7 @@ use tonic::{Code, Request, Status};
 
 use crate::auth::scenario;
 use crate::auth::session::{Session, encode, number};
-use crate::integrity::corruption::log_files;
+use crate::integrity::corruption::active_log;
 
 const KEY: &str = "a/key";
 
@@ -299,7 +299,7 @@ fn a_write_whose_response_fails_is_not_repeated() {
         wait_for_ids(&cluster).await;
         let output = cluster.root().join("trace");
         let node = &mut cluster.nodes[0];
-        let log = log_files(&node.dir).pop().unwrap();
+        let log = active_log(&node.dir);
         let injection = "pread64,preadv,preadv2:error=EIO";
         let tracer = Tracer::inject_into(node.process().pid(), output, injection, &log).unwrap();
         let put = r#"{"key":"<a/key>","prev_kv":true}"#;

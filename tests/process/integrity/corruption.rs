@@ -6,8 +6,11 @@
 
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
 use nezha_jepsen::cluster::{Cluster, assert_refused, block_on};
+use nezha_vlog::SegmentId;
+use nezha_vlog::format::{SegmentHeader, parse_segment_name};
 use tonic::Code;
 
 use crate::harness::membership::wait_logged;
@@ -48,6 +51,29 @@ pub fn log_files(dir: &Path) -> Vec<PathBuf> {
         .collect();
     files.sort();
     files
+}
+
+/// Waits until the active log segment meets a condition, and returns its path and its content.
+pub fn wait_for_log(dir: &Path, condition: impl Fn(SegmentId, &[u8]) -> bool) -> (PathBuf, Vec<u8>) {
+    let started = Instant::now();
+    loop {
+        let path = log_files(dir).pop().unwrap();
+        let segment = parse_segment_name(path.file_name().unwrap()).unwrap();
+        if let Ok(bytes) = std::fs::read(&path)
+            && condition(segment, &bytes)
+        {
+            return (path, bytes);
+        }
+        assert!(started.elapsed() < Duration::from_secs(60), "{}", path.display());
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+/// Returns the segment that a running node writes to. A new node leaves its first segment at about the time
+/// when it starts to serve, because that one has no durable mark. This function waits for that.
+pub fn active_log(dir: &Path) -> PathBuf {
+    let has_mark = |id, bytes: &[u8]| SegmentHeader::decode(bytes, id).is_ok_and(|header| header.has_mark);
+    wait_for_log(dir, has_mark).0
 }
 
 /// Searches the files for the given bytes.

@@ -4,16 +4,15 @@
 //! write flips in the log of the other follower. After a longer pause before the kill, another group in the
 //! log shows that the write was durable.
 
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nezha_jepsen::cluster::programs::{kvd, run};
 use nezha_jepsen::cluster::{Cluster, block_on};
 use nezha_vlog::SegmentId;
-use nezha_vlog::format::{DurableMark, MARK_OFFSET, SegmentHeader, first_group_offset, parse_segment_name};
+use nezha_vlog::format::{DurableMark, MARK_OFFSET, SegmentHeader, first_group_offset};
 
 use crate::harness::random::value_of;
-use crate::integrity::corruption::{find, log_files};
+use crate::integrity::corruption::{active_log, find, log_files, wait_for_log};
 
 const DATA_CORRUPT: i32 = 12;
 
@@ -64,7 +63,7 @@ fn a_member_whose_disk_has_lost_the_end_of_its_log_does_not_start() {
     let mut cluster = Cluster::serving(1);
     let node = &mut cluster.nodes[0];
     // The first segment is from before the cluster had its feature level.
-    wait_for_log(&node.dir, |segment, _| segment.get() > 1);
+    active_log(&node.dir);
     block_on(async { node.conn().put_surely("earlier", "kept").await });
     let (path, older) = wait_for_log(&node.dir, |id, bytes| is_marked(id, bytes, b"kept"));
     block_on(async { node.conn().put_surely("last", "lost").await });
@@ -94,20 +93,6 @@ fn a_member_whose_disk_has_lost_the_end_of_its_log_does_not_start() {
         );
     });
     cluster.kill_and_check();
-}
-
-/// Waits until the active log segment meets a condition, and returns its path and its content.
-fn wait_for_log(dir: &Path, condition: impl Fn(SegmentId, &[u8]) -> bool) -> (PathBuf, Vec<u8>) {
-    let started = Instant::now();
-    loop {
-        let path = log_files(dir).pop().unwrap();
-        let bytes = std::fs::read(&path).unwrap();
-        if condition(parse_segment_name(path.file_name().unwrap()).unwrap(), &bytes) {
-            return (path, bytes);
-        }
-        assert!(started.elapsed() < Duration::from_secs(60), "{}", path.display());
-        std::thread::sleep(Duration::from_millis(10));
-    }
 }
 
 /// Whether the durable mark of a segment covers `value`.

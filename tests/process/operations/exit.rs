@@ -5,7 +5,7 @@ use nezha_jepsen::cluster::Cluster;
 use nezha_jepsen::cluster::trace::Tracer;
 use nezha_jepsen::cluster::wall_clock::build_preload_library;
 
-use crate::integrity::corruption::log_files;
+use crate::integrity::corruption::active_log;
 
 const LIBRARY: &str = "
 #include <stdlib.h>
@@ -31,7 +31,7 @@ fn a_fatal_error_runs_no_static_destructor() {
     let mut cluster = serve_with_aborting_destructor();
     let output = cluster.root().join("trace");
     let node = &mut cluster.nodes[0];
-    let file = log_files(&node.dir).pop().expect("a log file");
+    let file = active_log(&node.dir);
     let _tracer = Tracer::inject_into(node.process().pid(), output, "fdatasync:error=EIO", &file).unwrap();
     node.kvctl(&["put", "k", "v"]);
     let (code, log) = node.ends();

@@ -18,7 +18,7 @@ use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 
 use crate::harness::membership::wait_logged;
 use crate::harness::random::value_of;
-use crate::integrity::corruption::log_files;
+use crate::integrity::corruption::active_log;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Status of `grpc.health.v1`.
@@ -183,7 +183,7 @@ fn a_slow_commit_is_reported_with_the_slow_members() {
         cluster.wait_caught_up().await;
         let mut tracers = Vec::new();
         for i in (0..3).filter(|i| *i != leader) {
-            let log = log_files(&cluster.nodes[i].dir).pop().expect("a log file");
+            let log = active_log(&cluster.nodes[i].dir);
             let pid = cluster.nodes[i].process().pid();
             let output = cluster.root().join(format!("trace{i}"));
             let delay = "fdatasync:delay_enter=12000000";
