@@ -76,8 +76,8 @@ pub(crate) fn respond_to_applied(
     }
 }
 
-/// `apply-before-commit`: ends a snapshot at the committed entry. openraft applies nothing more once a snapshot
-/// is ahead of it, and a cluster that stands still would hide the bug.
+/// `apply-before-commit`: ends a snapshot at the committed entry. openraft applies nothing more once a
+/// snapshot is ahead of it, and a cluster that stands still would hide the bug.
 pub(crate) fn committed_only(log: &vlog::Log, meta: SnapshotMeta) -> SnapshotMeta {
     SnapshotMeta {
         last_log_id: meta.last_log_id.min(log.committed().map(log_id_from_vlog)),

@@ -43,7 +43,8 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
             "I8: the snapshot at {applied:?} is ahead of the flushed index {flushed:?}"
         );
         planted!("apply-before-commit" =>
-            return Ok(Snapshot { meta: crate::planted_bugs::committed_only(self.store.log(), meta), snapshot }));
+            let meta = crate::planted_bugs::committed_only(self.store.log(), meta);
+            return Ok(Snapshot { meta, snapshot }));
         Ok(Snapshot { meta, snapshot })
     }
 }
