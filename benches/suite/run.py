@@ -13,7 +13,6 @@ import sys
 sys.dont_write_bytecode = True
 
 import paper
-import watch
 from cloud import comparison
 from clusters import ROOT, Failed, run_script, say
 from peers import comparison as peers
@@ -21,7 +20,7 @@ from results import Results, machine_facts
 from scale import many_keys, steps
 
 # The module of each mode. A module has MODES, FIXED, METHOD, `add_options`, `measure` and `tables_of`.
-BENCHMARKS = {mode: module for module in (paper, comparison, peers, steps, many_keys, watch) for mode in module.MODES}
+BENCHMARKS = {mode: module for module in (paper, comparison, peers, steps, many_keys) for mode in module.MODES}
 
 
 def measure(options):

@@ -8,7 +8,6 @@ import shutil
 import signal
 import subprocess
 import threading
-import time
 
 import clusters
 from clusters import ROOT, Exited, Failed, short, wait_for
@@ -49,11 +48,6 @@ class Store:
 
     def wait_ready(self, wait=60):
         self.leader(wait)
-
-    def cpu_seconds(self):
-        """Reads the clocks of clock_getcpuclockid(3), because the ticks of 10 ms in /proc are too coarse for idle members."""
-        self.check_running()
-        return sum(time.clock_gettime(~pid << 3 | 2) for pid in self.pids())
 
     def kill(self, member):
         self.killed.add(member)
