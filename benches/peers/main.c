@@ -1,4 +1,4 @@
-// The load generator for the stores that `make bench-peers` compares with Nezha. It is written in C because
+// The load generator for the stores that the `peers` suite compares with Nezha. It is written in C because
 // it shares the cores with the servers, and because all four stores have a C library.
 //
 // As in `kvctl bench ycsb`, each client has one request in flight, keys arrive in random order, and each

@@ -124,7 +124,7 @@ MODES = {
     "paper": PAPER,
     "bench": BENCH,
     "paper-short": PAPER | SHORT | PAPER_SHORT,
-    "bench-short": BENCH | SHORT | {"help": "etcd's client with values of 256 B; seven minutes"}
+    "short": BENCH | SHORT | {"help": "etcd's client with values of 256 B; seven minutes"}
     | {"sizes": "none", "etcd_sizes": "256"},
 }
 

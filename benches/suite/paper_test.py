@@ -167,8 +167,8 @@ class Resumption(unittest.TestCase):
 
 class Modes(unittest.TestCase):
     def test_the_options_of_each_mode_are_enough_to_create_a_cluster(self):
-        # `bench-peers` creates its clusters itself.
-        for mode in run.BENCHMARKS.keys() - {"bench-peers"}:
+        # `peers` creates its clusters itself.
+        for mode in run.BENCHMARKS.keys() - {"peers"}:
             with self.subTest(mode), tempfile.TemporaryDirectory() as folder:
                 chosen = options(mode, "--work-dir", folder, "--kvd", "/bin/true")
                 self.assertEqual(stage.Stage(chosen).cluster("nezha").store, "nezha")

@@ -55,10 +55,10 @@ class Stage:
         if name == "h2load":
             if path := shutil.which(name):
                 return path
-            raise Failed("h2load not found; install it with: deploy/setup/deps.sh h2load")
+            raise Failed("h2load not found; install it with: deploy/setup/deps.sh bench")
         path = self.options.kvd if name == "kvd" and self.options.kvd else self.options.bin_dir / name
         if not os.path.exists(path):
-            raise Failed(f"{path} not found; build it with: make build-bench")
+            raise Failed(f"{path} not found; `make bench` builds it")
         return os.path.abspath(path)
 
     def cluster(self, system, node_count=NODES):

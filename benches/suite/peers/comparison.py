@@ -1,4 +1,4 @@
-"""Nezha next to PostgreSQL, MongoDB, NATS and Ceph, with large random and JSON values (mode `bench-peers`)."""
+"""Nezha next to PostgreSQL, MongoDB, NATS and Ceph, with large random and JSON values (mode `peers`)."""
 
 import base64
 import math
@@ -13,7 +13,7 @@ from report.figures import Figures, Table, highest, of, text_of
 from stage import Stage
 from units import MIB, number, parse_size, size_name, sizes, words
 
-MODES = {"bench-peers": {"help": "Nezha, PostgreSQL, MongoDB, NATS and Ceph with large values; 15 minutes"}}
+MODES = {"peers": {"help": "Nezha, PostgreSQL, MongoDB, NATS and Ceph with large values; 15 minutes"}}
 METHOD = """\
 Each run starts three members of one store, with its default compression, and the stores take turns. The clients
 load new keys, once for each value format and size. After each load, all members write what they have postponed,

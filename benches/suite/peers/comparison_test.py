@@ -10,7 +10,7 @@ import run
 from peers import comparison, stores
 from units import KIB
 
-OPTIONS = run.parse(["bench-peers", "--systems", "nezha,postgresql,ceph", "--sizes", "16KiB", "--repetitions", "2"])
+OPTIONS = run.parse(["peers", "--systems", "nezha,postgresql,ceph", "--sizes", "16KiB", "--repetitions", "2"])
 
 
 def results_of(*lines):
@@ -37,7 +37,7 @@ class Comparison(unittest.TestCase):
         )
 
     def test_kvd_is_found_at_a_relative_path(self):
-        """Regression: `make bench-peers` looked for target/release/target/release/kvd."""
+        """Regression: the mode `peers` looked for target/release/target/release/kvd."""
         with tempfile.TemporaryDirectory() as directory, contextlib.chdir(directory):
             kvd = pathlib.Path("bin/kvd")
             kvd.parent.mkdir()
@@ -45,7 +45,7 @@ class Comparison(unittest.TestCase):
             kvd.chmod(0o755)
             for option in ("--bin-dir=bin", "--kvd=bin/kvd"):
                 with self.subTest(option):
-                    stage = comparison.Comparison(run.parse(["bench-peers", "--work-dir=work", option]))
+                    stage = comparison.Comparison(run.parse(["peers", "--work-dir=work", option]))
                     self.assertEqual(stores.Nezha(stage).version(), "1.2.3")
 
     def test_a_lead_below_one_is_a_loss_against_the_best_store_for_rates_and_for_costs(self):

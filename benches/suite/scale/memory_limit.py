@@ -37,7 +37,7 @@ class MemoryLimit:
         reasons = "; ".join(tried) or f"no memory controller below {self.root}"
         raise Failed(
             f"cannot limit memory with a control group ({reasons}). Run as root where cgroup v2 has the "
-            "memory controller or v1 has a memory hierarchy. `make paper` skips these parts with "
+            "memory controller or v1 has a memory hierarchy. The paper suite skips these parts with "
             "--scan-systems none --memory-systems none"
         )
 
