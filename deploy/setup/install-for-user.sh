@@ -1,9 +1,10 @@
 #!/bin/bash
-# Installs Debian packages for a user who cannot become root. Unpacks them with all their dependencies into
-# ~/.cache/nezha/debian/NAME, and writes a wrapper for each of their commands into ~/.cache/nezha/debian/bin,
-# which the Makefile adds to PATH. Usage: install-for-user.sh NAME PACKAGE...
+# Provides packages/build.apt or packages/test.apt for a user who cannot become root. Unpacks the packages with all their
+# dependencies into ~/.cache/nezha/debian/NAME, and writes a wrapper for each program into ~/.cache/nezha/debian/bin,
+# which the Makefile adds to PATH. Usage: install-for-user.sh build|test
 set -euo pipefail
 
+scripts=$(dirname "$0")
 base=${XDG_CACHE_HOME:-$HOME/.cache}/nezha/debian
 root=$base/$1
 mkdir -p "$base/bin"
@@ -13,8 +14,11 @@ flock 9
 # The wrappers must not find each other.
 PATH=${PATH//"$base/bin:"/}
 
+echo "unpacking them into $root, which needs no root"
+# A list counts as installed once its files exist, so a failure must leave none.
+trap 'rm -rf "$root"' EXIT
 rm -rf "$root"
-"$(dirname "$0")/debian.sh" unpack "$root" "${@:2}"
+awk '/^[^#]/ { print $1 }' "$scripts/packages/$1.apt" | xargs "$scripts/debian.sh" unpack "$root"
 # Absolute links would lead into the system.
 find "$root" -type l -lname '/*' | while read -r link; do ln -sfT "$root$(readlink "$link")" "$link"; done
 # Programs load only the libraries from here that the system lacks, because the C library must match the
@@ -35,22 +39,16 @@ END
 }
 
 bin=$root/usr/bin
-for package in "${@:2}"; do
-    case "$package" in
-    gcc) wrap cc "$bin/gcc" "'--sysroot=$root'" ;;
-    g++) wrap c++ "$bin/g++" "'--sysroot=$root'" ;;
-    clang) wrap clang++ "$bin/clang++" "'--sysroot=$root'" ;;
-    libclang-dev)
-        # The build script of RocksDB loads libclang.
-        settings="export LIBCLANG_PATH='$(echo "$root"/usr/lib/llvm-*/lib)' BINDGEN_EXTRA_CLANG_ARGS=\"'--sysroot=$root'\""
-        wrap cargo "$(command -v cargo)" "" "$settings"
-        ;;
-    protobuf-compiler) wrap protoc "$bin/protoc" ;;
-    libprotobuf-dev) ;;
-    python3-pip) wrap python3 "$bin/python3" ;;
-    etcd-client) wrap etcdctl "$bin/etcdctl" ;;
-    nginx) wrap nginx "$root/usr/sbin/nginx" ;;
-    prometheus) wrap prometheus "$bin/prometheus" && wrap promtool "$bin/promtool" ;;
-    *) wrap "$package" "$bin/$package" ;;
-    esac
-done
+if [ "$1" = build ]; then
+    wrap cc "$bin/gcc" "'--sysroot=$root'"
+    wrap c++ "$bin/g++" "'--sysroot=$root'"
+    # The build script of RocksDB loads libclang.
+    settings="export LIBCLANG_PATH='$(echo "$root"/usr/lib/llvm-*/lib)' BINDGEN_EXTRA_CLANG_ARGS=\"'--sysroot=$root'\""
+    wrap cargo "$(command -v cargo)" "" "$settings"
+else
+    wrap protoc "$bin/protoc"
+    command -v git >/dev/null || wrap git "$bin/git"
+    command -v openssl >/dev/null || wrap openssl "$bin/openssl"
+    python3 -m pip --version &>/dev/null || wrap python3 "$bin/python3"
+fi
+trap - EXIT

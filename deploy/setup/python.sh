@@ -1,5 +1,5 @@
 #!/bin/bash
-# Runs Python with the modules of the tests and benchmarks, and with the packages of `deps.sh python`. Prefers
+# Runs Python with the modules of the tests and benchmarks, and with the packages of `deps.sh test`. Prefers
 # a Python that has matplotlib and Jinja2, which the reports need: python3 in PATH, or else Debian's. NEZHA_PYTHON overrides this.
 # Usage: python.sh SCRIPT ARGUMENT...
 root=$(realpath "$(dirname "$0")/../..")
