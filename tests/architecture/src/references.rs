@@ -67,11 +67,7 @@ fn violations(tree: &Tree, allow_list: &str) -> Vec<String> {
 #[test]
 fn documents_and_comments_have_no_stale_references() {
     let tree = tree::repository();
-    // The binary can also check a checkout that has no allow-list.
-    let allow_list = tree
-        .get(ALLOW_LIST)
-        .map_or(include_str!("../allowed_references.txt"), String::as_str);
-    let found = violations(&tree, allow_list);
+    let found = violations(&tree, &tree[ALLOW_LIST]);
     assert!(
         found.is_empty(),
         "correct these references, or edit {ALLOW_LIST}:\n{}",

@@ -1,13 +1,12 @@
 //! Goal: everything that names the minimum version of Rust agrees with `rust-version` in Cargo.toml.
 
-use crate::graph::metadata;
+use std::path::Path;
+
+use crate::tree::ROOT;
 
 #[test]
 fn the_minimum_version_of_rust_is_the_same_everywhere() {
-    let metadata = metadata();
-    let package = metadata.packages.iter().find(|package| package.name == "nezha");
-    let version = package.unwrap().rust_version.as_ref().unwrap();
-    let version = format!("{}.{}", version.major, version.minor);
+    let version = env!("CARGO_PKG_RUST_VERSION");
     for (file, text) in [
         ("docs/using/quickstart.md", format!("Rust {version} or newer")),
         ("README.md", format!("Rust {version} or newer")),
@@ -15,7 +14,7 @@ fn the_minimum_version_of_rust_is_the_same_everywhere() {
         (".github/make.sh", format!("rust:{version}-")),
         ("deploy/Dockerfile", format!("rust:{version}-")),
     ] {
-        let path = metadata.workspace_root.join(file);
+        let path = Path::new(ROOT).join(file);
         let content = std::fs::read_to_string(path).unwrap();
         assert!(content.contains(&text), "{file} does not contain {text:?}");
     }

@@ -1,32 +1,24 @@
 //! The files of a repository, in memory.
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::path::Path;
-use std::process::Command;
 
-/// The text of each file, by its path from the root of the repository.
+/// The text of each file, by its path from the root of the repository. A binary file has an empty text.
 pub type Tree = BTreeMap<String, String>;
 
-/// Reads the repository that contains the current directory, without the files that git ignores.
+/// The root of the repository.
+pub const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
+
+/// The hidden folders of the project. All others belong to git, editors or linters.
+const HIDDEN_FOLDERS: [&str; 4] = [".cargo", ".ci", ".config", ".github"];
+const BUILD_OUTPUT: [&str; 2] = ["target", "__pycache__"];
+
+/// Reads the repository without asking git, so that the tests also run in an unpacked archive.
 pub fn repository() -> Tree {
-    let root = git(&["rev-parse", "--show-toplevel"]);
-    let root = root.trim_end();
-    git(&[
-        "-C",
-        root,
-        "ls-files",
-        "-z",
-        "--cached",
-        "--others",
-        "--exclude-standard",
-    ])
-    .split_terminator('\0')
-    .filter_map(|name| {
-        // git lists a deleted file until the deletion is staged.
-        let bytes = std::fs::read(Path::new(root).join(name)).ok()?;
-        Some((name.to_owned(), String::from_utf8(bytes).unwrap_or_default()))
-    })
-    .collect()
+    let mut tree = Tree::new();
+    add_folder(&mut tree, "");
+    tree
 }
 
 /// Builds a tree from paths and texts. A later file replaces an earlier one with the same path.
@@ -37,12 +29,24 @@ pub fn of(files: &[(&str, &str)]) -> Tree {
         .collect()
 }
 
-fn git(args: &[&str]) -> String {
-    let output = Command::new("git").args(args).output().expect("git is installed");
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    String::from_utf8(output.stdout).expect("file names are UTF-8")
+/// Adds the files below `folder`, which is empty or ends with a slash.
+fn add_folder(tree: &mut Tree, folder: &str) {
+    for entry in fs::read_dir(Path::new(ROOT).join(folder)).unwrap() {
+        let entry = entry.unwrap();
+        let name = entry.file_name().into_string().expect("file names are UTF-8");
+        if !entry.file_type().unwrap().is_dir() {
+            let text = fs::read_to_string(entry.path()).unwrap_or_default();
+            tree.insert(format!("{folder}{name}"), text);
+        } else if is_source_folder(&name) {
+            add_folder(tree, &format!("{folder}{name}/"));
+        }
+    }
+}
+
+fn is_source_folder(name: &str) -> bool {
+    if name.starts_with('.') {
+        HIDDEN_FOLDERS.contains(&name)
+    } else {
+        !BUILD_OUTPUT.contains(&name)
+    }
 }
