@@ -33,7 +33,7 @@ class Elements(HTMLParser):
         self.text += data
 
 
-@unittest.skipUnless(faults, "matplotlib or Jinja2 is missing: run deploy/setup/deps.sh test")
+@unittest.skipUnless(faults, "matplotlib or Jinja2 is missing: run deploy/setup/deps.sh ci")
 class Pages(unittest.TestCase):
     def setUp(self):
         folder = tempfile.TemporaryDirectory()

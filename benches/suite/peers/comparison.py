@@ -135,14 +135,26 @@ def missing_turns(options, results):
     ]
 
 
+def unpack_nats_and_ceph():
+    """Unpacks them with their own libraries from Debian unstable, which alone has their current versions."""
+    if (SID / "installed").exists():
+        return
+    say(f"unpacking NATS and Ceph from Debian unstable into {SID}")
+    command = [ROOT / "deploy/setup/debian.sh", "unpack-all-from", "sid", SID, "nats-server", "ceph-mon", "ceph-osd"]
+    if subprocess.run(command, check=False).returncode != 0:
+        raise Failed("cannot download NATS and Ceph from Debian unstable")
+    (SID / "installed").touch()
+
+
 def measure(options, results, fixed):
     if unknown := set(options.systems) - STORES.keys():
         raise Failed(f"unknown systems: {', '.join(unknown)}; choose from {', '.join(STORES)}")
-    if missing := [path for path in (POSTGRESQL, MONGODB, SID) if not path.exists()]:
+    if missing := [path for path in (POSTGRESQL, MONGODB) if not path.exists()]:
         raise Failed(f"{missing[0]} not found; install it with: deploy/setup/deps.sh peers")
     results.plan(fixed)
     if not (turns := missing_turns(options, results)):
         return
+    unpack_nats_and_ceph()
     comparison = Comparison(options)
     load_generator = build_load_generator(comparison.work)
     # MongoDB's library would leave a file with counters in shared memory whenever the load generator starts.

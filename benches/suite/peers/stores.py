@@ -23,7 +23,7 @@ from stage import LOAD_LIMIT
 from units import MIB
 
 SCAN_ROWS = 100
-# Where `deps.sh peers` puts the servers.
+# Where `deps.sh peers` and `unpack_nats_and_ceph` put the servers.
 POSTGRESQL, MONGODB, SID = (ROOT / "target" / name for name in ("postgresql", "mongodb", "debian-sid"))
 SID_LIBRARIES = SID / f"usr/lib/{platform.machine()}-linux-gnu"
 

@@ -19,7 +19,7 @@ if ! [ -f "$bindings" ] || ! compgen -G "${YCSB_HOME:-}/lib/core-*.jar" >/dev/nu
     echo "no YCSB release in YCSB_HOME='${YCSB_HOME:-}': unpack ycsb-0.17.0.tar.gz, and set YCSB_HOME to its folder" >&2
     exit 2
 fi
-"$root/deploy/setup/deps.sh" grpc_java
+"$root/deploy/setup/deps.sh" java
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

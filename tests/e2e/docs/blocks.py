@@ -17,7 +17,7 @@ import time
 
 from clusters import ROOT, Failed
 from e2e.deploy.docker import published_ports
-from e2e.support import PYTHON, expect
+from e2e.support import KVD, PROGRAMS, PYTHON, expect
 
 # The subsection of README.md that `make test` runs, because it needs no third-party program.
 README_KVCTL = "README.md#kvctl"
@@ -80,8 +80,7 @@ REPLACEMENTS = {
     "target/local-cluster": DATA_DIR,
 }
 SERVES = "The cluster is ready"
-# Time limit for one file in seconds. It includes the wait for the lock of cargo, which another section of the
-# tests may hold.
+# Time limit for one file in seconds.
 PATIENCE = 600
 BASH = ["bash", "-euo", "pipefail"]
 # `kill` waits for the end of the process. Users type slowly enough, but the next command of the test would
@@ -94,9 +93,8 @@ PREAMBLE += """docker() {
 """
 BLOCK = re.compile(r"^```([a-z ]+)\n(.*?)^```\n", re.DOTALL | re.MULTILINE)
 ENV = {
-    # The variables in MAKEFLAGS would override the following ones.
-    **{name: value for name, value in os.environ.items() if name != "MAKEFLAGS"},
-    "PATH": f"{ROOT}/target/grpcurl/bin:{ROOT}/target/protoc-gen-go/usr/bin:{os.environ['PATH']}",
+    **os.environ,
+    "PATH": f"{ROOT}/target/systems/bin:{ROOT}/target/protoc-gen-go/usr/bin:{os.environ['PATH']}",
     "DATA_DIR": str(ROOT / DATA_DIR),
     "CLIENT_PORT": str(CLIENT_PORT),
     "PEER_PORT": str(PEER_PORT),
@@ -196,6 +194,10 @@ def text_of(part):
         addresses = {f"127.0.0.1:{7379 + node}": f"127.0.0.1:{port + node}" for node in range(3)}
         for default, own in (REPLACEMENTS | addresses).items():
             text = text.replace(default, own)
+    if part == README_KVCTL:
+        # `make test` does not wait for the optimized build. This is the command that `make run` runs after it.
+        local = f"'{KVD}' local --nodes 3 --data-dir {DATA_DIR} --client-port {CLIENT_PORT} --peer-port {PEER_PORT}"
+        text = text.replace("make run", local).replace("$PWD/target/release", str(PROGRAMS))
     return text
 
 

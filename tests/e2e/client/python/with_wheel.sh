@@ -1,6 +1,6 @@
 #!/bin/bash
 # Builds the wheel of proto/python/, installs it into a new virtual environment, and runs a command whose Python tests use it.
-# Needs `deploy/setup/deps.sh grpc_python`, but no network.
+# Needs `deploy/setup/deps.sh grpc-python`, but no network.
 # Usage: with_wheel.sh tests/pytest tests/e2e/client/python
 set -euo pipefail
 root=$(realpath "$(dirname "$0")/../../../..")
