@@ -19,7 +19,7 @@ bundled() { # profile
     if ! [ -e "$folder/librocksdb.a" ]; then
         # Packages contain this library, so it must not depend on flags such as target-cpu.
         export RUSTFLAGS='' CXXFLAGS=''
-        "$scripts/deps.sh" clang >&2 || true
+        "$scripts/deps.sh" clang >&2 || echo "continuing without clang, which only makes the build faster" >&2
         echo "compiling RocksDB $version into $folder; this is needed once, and takes almost half of the time of the first build" >&2
         if command -v clang++ >/dev/null; then export CXX=$scripts/cxx.sh; fi
         output=$(cd "$root" && ROCKSDB_COMPILE=1 cargo build --locked --profile "$1" --package librocksdb-sys \
@@ -38,7 +38,11 @@ has_ready_library() { # folder
         echo "not using conda-forge's rocksdb: RUSTFLAGS would replace the flag with its search path" >&2
         return 1
     fi
-    { [ -e "$1/../installed" ] || ! [ -d "$bundled_folder" ]; } && "$scripts/deps.sh" conda rocksdb "$version" "*_default" || return 1
+    if [ -d "$bundled_folder" ] && ! [ -e "$1/../installed" ]; then return 1; fi
+    if ! "$scripts/deps.sh" conda rocksdb "$version" "*_default"; then
+        echo "continuing without conda-forge's rocksdb, which only makes the build faster" >&2
+        return 1
+    fi
     c++ -x c++ - -o "$probe" -L"$1" "-Wl,--no-as-needed,-rpath,$1" -lrocksdb <<<"int main() {}" && "$probe" || code=1
     rm -f "$probe"
     return "$code"
