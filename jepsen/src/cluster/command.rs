@@ -30,7 +30,7 @@ pub fn run_with_input<A: AsRef<OsStr>>(program: &str, args: &[A], input: &str) -
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .with_context(|| format!("cannot start {}; deploy/setup/deps.sh test installs it", line()))?;
+        .with_context(|| format!("cannot start {}; deploy/setup/deps.sh ci installs it", line()))?;
     if let Some(mut stdin) = child.stdin.take() {
         // A command that fails before it reads stdin reports the reason on stderr.
         let _ = stdin.write_all(input.as_bytes());

@@ -154,7 +154,7 @@ impl Tracer {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(said);
         let mut strace = command
             .spawn()
-            .context("cannot start strace; deploy/setup/deps.sh test installs it")?;
+            .context("cannot start strace; deploy/setup/deps.sh ci installs it")?;
         if let Err(error) = wait_attached(&mut strace, pid, &output) {
             let _ = strace.kill();
             let _ = strace.wait();

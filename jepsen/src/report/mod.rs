@@ -182,7 +182,7 @@ pub fn make_page(dir: &Path) -> anyhow::Result<()> {
         Err(error) => error.to_string(),
     };
     anyhow::bail!(
-        "{reason}; to make it, run in the repository: deploy/setup/deps.sh test && deploy/setup/python.sh \
+        "{reason}; to make it, run in the repository: deploy/setup/deps.sh ci && deploy/setup/python.sh \
          jepsen/report/faults.py {}",
         dir.display()
     )
