@@ -16,7 +16,7 @@ use crate::harness::random::seed;
 use crate::integrity::corruption::{self, find, log_files};
 use crate::integrity::replicas::check_replicas;
 
-/// Starts a member with the key `k`. Its snapshots lack this key.
+/// Starts a member whose snapshots lack the keys.
 async fn start_with_planted_bug() -> Cluster {
     // Only this member sends wrong snapshots, so it must stay the leader.
     let mut cluster = Cluster::new(1).steady();
@@ -26,7 +26,6 @@ async fn start_with_planted_bug() -> Cluster {
     cluster.nodes[0].env = vec![("NEZHA_PLANTED_BUG".into(), "snapshot-misses-last".into())];
     cluster.start_all();
     cluster.wait_serving().await;
-    cluster.nodes[0].conn().put_surely("k", "value").await;
     cluster
 }
 
@@ -62,12 +61,17 @@ async fn assert_no_transfer(cluster: &Cluster, to: usize, why: &str) {
 fn a_member_in_the_minority_neither_leads_nor_serves_reads() {
     block_on(async {
         let mut cluster = start_with_planted_bug().await;
+        // GC purges the first log segment of a new member, so even this voter may receive a snapshot. It is
+        // correct only because it joins before the key exists.
         add_voter(&mut cluster).await;
+        cluster.nodes[0].conn().put_surely("k", "value").await;
+        cluster.wait_caught_up().await;
+        assert!(cluster.nodes[1].conn().get_stale("k").await.unwrap().found);
         cluster.nodes[0].conn().purge(0).await.unwrap();
         add_voter(&mut cluster).await;
         let wrong = cluster.nodes[2].conn();
         let watch = async || WatchStream::open(&wrong, WatchCreateRequest::default(), false).await;
-        // On a slow machine, the member may be marked already.
+        // The member refuses the watch if it is marked already, and cancels it otherwise.
         let ended = async { watch().await?.next().await }.await.unwrap_err();
         assert!(
             ended.message().contains("differ from those of the majority"),
@@ -191,6 +195,7 @@ fn a_marked_leader_hands_over_and_only_a_comparison_of_values_clears_its_mark() 
 fn without_a_majority_all_members_are_reported() {
     block_on(async {
         let mut cluster = start_with_planted_bug().await;
+        cluster.nodes[0].conn().put_surely("k", "value").await;
         cluster.nodes[0].conn().purge(0).await.unwrap();
         add_voter(&mut cluster).await;
         for at in 0..2 {
