@@ -38,6 +38,9 @@ use error::{CliError, Exit};
 /// How long to wait on exit for blocking tasks, such as deleting an unfinished file.
 const SHUTDOWN_WAIT: Duration = Duration::from_millis(500);
 
+/// How long a command has after --timeout to exit by itself.
+const TIMEOUT_GRACE: Duration = Duration::from_millis(500);
+
 fn main() -> ExitCode {
     nezha_support::manual::write_if_requested(Cli::command);
     let matches = help::parse();
@@ -213,9 +216,13 @@ async fn run_command(
     result.map(|()| ExitCode::from(Exit::Ok as u8))
 }
 
-/// Exits when --timeout has expired, even if the command is waiting for stdin or blocked on a full pipe.
+/// Exits if the command outlasts --timeout, for example because it waits for stdin or for a full pipe.
 async fn exit_after(timeout: Duration, progress: Progress, writes: bool) {
     tokio::time::sleep(timeout).await;
+    // The requests have failed by now, and their errors say more than a timeout does: that no member was
+    // reachable, for example, so that nothing was changed. This is a second sleep, because a pause of the
+    // process must not use up the time to report them.
+    tokio::time::sleep(TIMEOUT_GRACE).await;
     let usual = if writes {
         "the request may still take effect"
     } else {

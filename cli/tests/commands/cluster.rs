@@ -356,12 +356,12 @@ fn health_of_one_member() {
 fn health_of_a_hanging_or_unreachable_member() {
     let server = Fake::one();
     server.state.lock().hang = true;
-    let hung = server.run_to_timeout(&["--timeout", "1s", "health"]);
+    let hung = server.run(&["--timeout", "1s", "health"]);
     assert_eq!(hung.code, Some(6), "{hung:?}");
     let closed = closed_endpoint();
     let lost = closed.run(&["health"]);
     lost.is(6, lost.text());
     assert!(lost.text().contains("refused"), "{lost:?}");
-    let lost = closed.run_to_timeout(&["--timeout", "1s", "health", "--cluster"]);
+    let lost = closed.run(&["--timeout", "1s", "health", "--cluster"]);
     lost.is(3, "");
 }

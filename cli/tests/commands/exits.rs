@@ -5,6 +5,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::time::{Duration, Instant};
 
 use nezha_api::errors;
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::{Fake, Kvd, Server, closed_endpoint, command, kvctl};
 
@@ -43,7 +44,7 @@ fn exit_codes_of_errors() {
     ];
     for (status, timeout, code, text) in cases {
         server.fail_with(status.into());
-        let output = server.run_to_timeout(&["--timeout", timeout, "put", "k", "v"]);
+        let output = server.run(&["--timeout", timeout, "put", "k", "v"]);
         output.is(code, "");
         assert!(output.stderr.contains(text), "{output:?}");
         assert!(
@@ -75,12 +76,56 @@ fn an_oversized_value_is_refused_with_the_limit_of_the_cluster() {
 fn timeouts() {
     let server = Fake::one();
     server.state.lock().hang = true;
-    let write = server.run_to_timeout(&["--timeout", "2s", "put", "k", "v"]);
+    let write = server.run(&["--timeout", "2s", "put", "k", "v"]);
     write.is(5, "");
     assert!(write.stderr.contains("outcome unknown"), "{write:?}");
-    let read = server.run_to_timeout(&["--timeout", "2s", "get", "k"]);
+    let read = server.run(&["--timeout", "2s", "get", "k"]);
     read.is(5, "");
     assert!(read.stderr.contains("no response"), "{read:?}");
+}
+
+/// Runs kvctl with `--timeout 2s`, and pauses it from the return of `wait_for_request` until well after the
+/// timeout. Returns its exit code and its stderr.
+fn run_paused(endpoint: &str, args: &[&str], wait_for_request: impl Fn(&mut dyn BufRead)) -> (i32, String) {
+    let args = [&["--endpoints", endpoint, "--timeout", "2s"], args].concat();
+    let mut child = command(&args, &[]).spawn().unwrap();
+    let mut stderr = BufReader::new(child.stderr.take().unwrap());
+    wait_for_request(&mut stderr);
+    let pid = Pid::from_child(&child);
+    kill_process(pid, Signal::STOP).unwrap();
+    std::thread::sleep(Duration::from_secs(3));
+    assert!(
+        child.try_wait().unwrap().is_none(),
+        "kvctl exited before its pause"
+    );
+    kill_process(pid, Signal::CONT).unwrap();
+    let text = std::io::read_to_string(stderr).unwrap();
+    (child.wait().unwrap().code().unwrap(), text)
+}
+
+/// Regression: after a pause, kvctl exited with 5 and said that the request might still take effect.
+#[test]
+fn a_pause_beyond_the_timeout_does_not_hide_that_no_member_was_reachable() {
+    let (code, stderr) = run_paused(&closed_endpoint(), &["put", "k", "v"], |stderr| {
+        let line = stderr.lines().next().unwrap().unwrap();
+        assert!(line.starts_with("cannot connect to any endpoint"), "{line}");
+    });
+    assert_eq!(code, 3, "{stderr}");
+    assert!(stderr.contains("nothing was changed"), "{stderr}");
+}
+
+#[test]
+fn a_pause_beyond_the_timeout_does_not_hide_that_a_member_hangs() {
+    let server = Fake::one();
+    server.state.lock().hang = true;
+    let (code, stderr) = run_paused(&server.endpoint, &["health"], |_| {
+        let begun = Instant::now();
+        while server.calls(&["Get"]).is_empty() {
+            assert!(begun.elapsed() < Duration::from_secs(30), "no request arrived");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+    });
+    assert_eq!(code, 6, "{stderr}");
 }
 
 /// Runs kvctl with `--timeout 5s`, without an end of its stdin and without a reader of its stdout. Its
@@ -142,7 +187,7 @@ fn a_timeout_ends_commands_that_wait_without_a_limit() {
 #[test]
 fn refused_connections_are_listed_for_each_endpoint() {
     let closed = [closed_endpoint(), closed_endpoint()];
-    let output = closed.join(",").run_to_timeout(&["--timeout", "2s", "get", "k"]);
+    let output = closed.join(",").run(&["--timeout", "2s", "get", "k"]);
     output.is(3, "");
     for endpoint in closed {
         assert!(output.stderr.contains(&format!("{endpoint}: ")), "{output:?}");
@@ -333,8 +378,8 @@ fn an_interrupt_exits_with_130() {
     // The signal handler is set before the first output.
     let mut first = [0; 6];
     stderr.read_exact(&mut first).unwrap();
-    let pid = rustix::process::Pid::from_child(&child);
-    rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
+    let pid = Pid::from_child(&child);
+    kill_process(pid, Signal::INT).unwrap();
     assert_eq!(child.wait().unwrap().code(), Some(130));
     let mut rest = String::new();
     stderr.read_to_string(&mut rest).unwrap();

@@ -502,7 +502,7 @@ fn pause_ends_the_wait() {
 fn timeout_ends_the_wait() {
     let node = Fake::one();
     play(&node, [idle(), busy(1)]);
-    let run = node.run_to_timeout(&["--timeout", "3s", "gc", "run", "--wait"]);
+    let run = node.run(&["--timeout", "3s", "gc", "run", "--wait"]);
     run.is(5, "");
     assert!(
         run.stderr

@@ -20,14 +20,6 @@ pub trait Server {
         self.run_with_input(args, b"")
     }
 
-    /// Runs a command whose request must time out. The limit of the whole command expires at most 100 ms
-    /// later and has its own message, so this repeats a run in which a pause has let that limit win.
-    fn run_to_timeout(&self, args: &[&str]) -> Output {
-        let mut runs = (0..4).map(|_| self.run(args));
-        let in_time = runs.find(|output| !output.stderr.contains("timed out after"));
-        in_time.unwrap_or_else(|| self.run(args))
-    }
-
     fn run_with_input(&self, args: &[&str], input: &[u8]) -> Output {
         kvctl(&[&["--endpoints", self.endpoint()], args].concat(), &[], input)
     }
