@@ -16,7 +16,7 @@ use tonic::Status;
 
 use crate::support::{
     Script, Server, advance_clock, closed_endpoint, hang, header, listen_apart, respond, wait_for,
-    without_pings, written,
+    with_stopped_clock, without_pings, written,
 };
 
 /// Short retry delays; a long timeout.
@@ -95,15 +95,26 @@ async fn a_silent_address_of_the_leader_does_not_stall_calls() {
     let named = silent.local_addr().unwrap().to_string();
     let given = Server::with_put(respond(move |_, _| Ok(written(&named)))).await;
     let client = client(&[&given.endpoint]);
-    let mut waited = Duration::ZERO;
-    for _ in 0..20 {
-        let started = Instant::now();
-        client.put("k", "v").await.unwrap();
-        waited += started.elapsed();
-        // Ends the penalty.
+    let put = async || client.put("k", "v").await.unwrap();
+    // The response names the leader.
+    put().await;
+    // Only the first call to this address waits for the connection, and only briefly.
+    let wait_briefly = async {
+        let (connection, _) = silent.accept().await.unwrap();
+        tokio::time::advance(options().connect_timeout / 10).await;
+        connection
+    };
+    let (_, mut connection) = with_stopped_clock(async { tokio::join!(put(), wait_briefly) }).await;
+    for _ in 0..5 {
+        // The client gives up its attempt to connect, and the penalty ends.
         advance_clock(Duration::from_secs(30)).await;
+        connection.read_to_end(&mut Vec::new()).await.unwrap();
+        (connection, _) = with_stopped_clock(async {
+            put().await;
+            silent.accept().await.unwrap()
+        })
+        .await;
     }
-    assert!(waited < options().connect_timeout, "{waited:?}");
 }
 
 #[tokio::test]
@@ -239,10 +250,8 @@ async fn write_is_not_retried_shortly_before_the_deadline() {
         ..options()
     };
     let client = Client::connect([&server.endpoint], options).unwrap();
-    // On an overloaded machine, a call may end before it has sent anything.
-    for _ in (0..100).take_while(|_| server.puts() < 2) {
-        client.put("k", "v").await.unwrap_err();
-    }
+    client.put("k", "v").await.unwrap_err();
+    assert!(server.puts() > 1, "the write was not retried at all");
     let timeouts = server.counts.put_timeouts.lock();
     let shortest = timeouts.iter().min().unwrap();
     assert!(*shortest >= Duration::from_millis(50), "{shortest:?}");
@@ -415,20 +424,15 @@ async fn stale_reads_avoid_a_member_that_is_not_ready() {
 #[tokio::test]
 async fn error_has_the_cause_for_each_endpoint() {
     let closed = [closed_endpoint().await, closed_endpoint().await];
-    let mut options = options();
-    options.timeout = Duration::from_millis(500);
-    // On an overloaded machine, the call may time out before or while it connects.
-    let error = loop {
-        let client = Client::connect(&closed, options.clone()).unwrap();
-        let error = client.put("k", "v").await.unwrap_err();
-        if error.to_string().matches("refused").count() == 2 || options.timeout.as_secs() > 30 {
-            break error;
-        }
-        options.timeout *= 2;
+    let options = ClientOptions {
+        timeout: Duration::from_secs(1),
         // Only one round of attempts, so that none starts shortly before the timeout.
-        options.backoff_base = options.timeout * 1000;
-        options.backoff_max = options.backoff_base;
+        backoff_base: Duration::from_hours(1),
+        backoff_max: Duration::from_hours(1),
+        ..options()
     };
+    let client = Client::connect(&closed, options).unwrap();
+    let error = client.put("k", "v").await.unwrap_err();
     let ClientError::Unavailable { failures } = &error else {
         panic!("{error:?}")
     };

@@ -383,6 +383,21 @@ pub async fn advance_clock(duration: Duration) {
     tokio::time::resume();
 }
 
+/// Runs `body` while the running clock of the client stands still, so that it cannot finish if it waits for a
+/// timer.
+pub async fn with_stopped_clock<T>(body: impl Future<Output = T>) -> T {
+    tokio::time::pause();
+    // A paused clock does not advance during a blocking task. This one lasts until the sender is dropped.
+    let (_sender, receiver) = std::sync::mpsc::channel::<()>();
+    let patience = tokio::task::spawn_blocking(move || receiver.recv_timeout(Duration::from_secs(60)));
+    let output = tokio::select! {
+        output = body => output,
+        _ = patience => panic!("the test waits for a timer, or hangs"),
+    };
+    tokio::time::resume();
+    output
+}
+
 /// Returns a dialer for tests that advance the clock, which would make the response to a ping late.
 pub fn without_pings() -> Dialer {
     Dialer::default().with_ping_interval(Duration::from_secs(3600))
