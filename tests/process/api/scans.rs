@@ -11,7 +11,7 @@ use nezha_api::errors::ApiError;
 use nezha_api::v1::{Row, ScanRequest};
 use nezha_client::{Client, ClientOptions};
 use nezha_jepsen::cluster::trace::Tracer;
-use nezha_jepsen::cluster::{Cluster, Conn, SERVING_PATIENCE, block_on, eventually};
+use nezha_jepsen::cluster::{Cluster, Conn, SERVING_PATIENCE, block_on};
 use tonic::Code;
 
 use crate::harness::collection::collect;
@@ -123,13 +123,7 @@ fn a_scan_without_a_reader_expires_and_is_resumed() {
         // A scan that is read in time continues from the resume key to the end.
         let mut resumed = request(false);
         resumed.resume_key = resume_key;
-        let (mut rest, _) = eventually("a scan within its lifetime", SERVING_PATIENCE, || async {
-            match conn.scan(resumed.clone()).await {
-                Err(expired) if expired.code() == Code::Aborted => Err(expired.to_string()),
-                scanned => Ok(scanned.unwrap()),
-            }
-        })
-        .await;
+        let (mut rest, _) = conn.scan(resumed).await.unwrap();
         rows.append(&mut rest);
         assert_rows(&rows, seed, ROWS, VALUE_BYTES);
     });

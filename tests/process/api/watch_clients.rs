@@ -276,8 +276,8 @@ fn kvctl_lock_terminates_the_command_when_the_lock_is_lost() {
     let mut cluster = Cluster::serving(1);
     // The script and its child ignore SIGTERM.
     let script = "trap '' TERM; sleep 100 & echo locked $KVCTL_LOCK_KEY $!; wait";
-    for (cause, ttl) in [("its lease has ended", "15"), ("the lease was not renewed", "3")] {
-        let mut owner = start(&cluster, &["lock", "job", "--ttl", ttl, "--", "sh", "-c", script]);
+    for cause in ["its lease has ended", "the lease was not renewed"] {
+        let mut owner = start(&cluster, &["lock", "job", "--ttl", "3", "--", "sh", "-c", script]);
         let line = wait_line(&mut owner, "locked job/");
         let (lease, child) = line["locked job/".len()..].split_once(' ').unwrap();
         if cause == "its lease has ended" {

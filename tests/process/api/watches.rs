@@ -20,7 +20,9 @@ use nezha_jepsen::cluster::{Cluster, Conn, Network, SERVING_PATIENCE, block_on, 
 use tokio::task::JoinHandle;
 use tonic::{Code, Request, Status, Streaming};
 
+use crate::harness::collection::collect;
 use crate::harness::random::value_of;
+use crate::operations::monitoring::metric;
 
 /// A stream with one watch, whose client has closed its side.
 pub struct WatchStream(Streaming<WatchResponse>);
@@ -121,6 +123,7 @@ fn a_watch_on_a_follower_starts_after_the_writes_that_it_has_forwarded() {
 fn watches_that_are_not_read_need_little_memory_and_lose_no_event() {
     const VALUE_BYTES: usize = 256 << 10;
     const PUTS: u8 = 120;
+    const BEYOND_BUFFERS_BYTES: usize = 8 << 20;
     let mut cluster = Cluster::new(1)
         .plaintext()
         .with_options(&["--watch-cache-bytes=1MiB"])
@@ -128,7 +131,19 @@ fn watches_that_are_not_read_need_little_memory_and_lose_no_event() {
     block_on(async {
         let conn = cluster.nodes[0].conn();
         let mut watches = Vec::new();
-        for _ in 0..30 {
+        for _ in 0..2 {
+            watches.push(WatchStream::plain(&cluster.nodes[0].conn()).await);
+        }
+        // These two watches are read later. They stall in this value, which the member has read in full.
+        // Otherwise they might stall with the locations of further values, which GC would make outdated.
+        let first = value_of(1, b"first", BEYOND_BUFFERS_BYTES);
+        conn.put("k", first.clone()).await.unwrap();
+        eventually("both watches to send the value", SERVING_PATIENCE, || async {
+            let sent = metric(&cluster.nodes[0], "etcd_debugging_mvcc_events_total").await;
+            (sent == Some(2)).then_some(()).ok_or(format!("{sent:?} events"))
+        })
+        .await;
+        for _ in 2..30 {
             watches.push(WatchStream::plain(&cluster.nodes[0].conn()).await);
         }
         let before = cluster.nodes[0].process().resident_bytes().unwrap();
@@ -142,25 +157,12 @@ fn watches_that_are_not_read_need_little_memory_and_lose_no_event() {
             .unwrap()
             .saturating_sub(before);
         assert!(grown < 200 << 20, "{grown} bytes");
-        conn.gc_run().await.unwrap();
+        let collected = collect(&cluster, 0).await;
+        assert!(collected.bytes_copied > 0, "GC has moved no value: {collected:?}");
         for watch in &mut watches[..2] {
+            assert!(watch.next_value().await == first);
             for number in 0..PUTS {
-                let mut response = watch.next().await;
-                // The member resets a stalled response whose value GC has moved, and the client resumes.
-                if response
-                    .as_ref()
-                    .is_err_and(|status| status.code() == Code::Unavailable)
-                {
-                    let create = WatchCreateRequest {
-                        // An empty store is at revision 1.
-                        start_revision: i64::from(number) + 2,
-                        ..WatchCreateRequest::default()
-                    };
-                    *watch = WatchStream::open(&conn, create, false).await.unwrap();
-                    response = watch.next().await;
-                }
-                let value = response.unwrap().events.remove(0).kv.unwrap().value;
-                assert!(value == value_of(1, &[number], VALUE_BYTES));
+                assert!(watch.next_value().await == value_of(1, &[number], VALUE_BYTES));
             }
         }
         cluster.stop_all();

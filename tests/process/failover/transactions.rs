@@ -194,24 +194,14 @@ fn the_caller_receives_its_own_error_endless_conflicts_and_an_unknown_outcome() 
             anyhow::bail!("canceled")
         });
         assert_eq!(canceled.await.unwrap_err().to_string(), "canceled");
-        // On a busy machine, any call of this client may time out.
-        let client = connect(&cluster, Duration::from_secs(2));
-        eventually(
-            "a transaction that ends after conflicts",
-            SERVING_PATIENCE,
-            || async {
-                let starved = client.transaction(async |txn| {
-                    txn.get("busy").await?;
-                    txn.put("written", "1");
-                    patient.put("busy", "1").await
-                });
-                match starved.await.unwrap_err() {
-                    ClientError::Conflict => Ok(()),
-                    error => Err(error.to_string()),
-                }
-            },
-        )
-        .await;
+        let client = connect(&cluster, Duration::from_secs(3));
+        let starved = client.transaction(async |txn| {
+            txn.get("busy").await?;
+            txn.put("written", "1");
+            patient.put("busy", "1").await
+        });
+        let error = starved.await.unwrap_err();
+        assert!(matches!(error, ClientError::Conflict), "{error}");
         assert_eq!(patient.get("written").await.unwrap(), None);
 
         let process = &*cluster.nodes[0].process();

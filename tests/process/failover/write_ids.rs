@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use hyper_util::client::legacy::Client as HttpClient;
+use hyper_util::rt::TokioExecutor;
 use nezha_api::WRITE_ID_HEADER;
 use nezha_api::etcd::TxnResponse;
 use nezha_api::v1::batch_operation::Operation;
@@ -89,22 +91,43 @@ async fn put(channel: Channel, id: WriteId) -> Result<PutResponse, Status> {
 
 /// Returns the revision of a put; `None` if it can no longer commit.
 async fn resolve(channel: Channel, write: (WriteId, u64)) -> Result<Option<u64>, Status> {
-    let response = resolve_call(channel, write, "/nezha.v1.KvService/Put", CALL_PATIENCE).await?;
+    let response = resolve_call(channel, write, "/nezha.v1.KvService/Put").await?;
     Ok(response.map(|put: PutResponse| put.mod_revision))
 }
 
-async fn resolve_call<A: Message + Default>(
-    channel: Channel,
+fn resolve_request(
     (id, after_index): (WriteId, u64),
     method: &str,
     timeout: Duration,
-) -> Result<Option<A>, Status> {
+) -> Request<ResolveRequest> {
     let mut request = Request::new(ResolveRequest {
         id: Some(id),
         method: method.into(),
         after_index,
     });
     request.set_timeout(timeout);
+    request
+}
+
+/// Returns the member's own response at the timeout of the call. This needs a plain HTTP/2 client, because a
+/// `Channel` cancels the call at about the same time.
+async fn resolve_until_timeout(address: &str, write: (WriteId, u64), method: &str) -> Result<(), Status> {
+    let http = HttpClient::builder(TokioExecutor::new())
+        .http2_only(true)
+        .build_http();
+    let origin = format!("http://{address}").parse().unwrap();
+    let mut client = OutcomeServiceClient::with_origin(http, origin);
+    let request = resolve_request(write, method, Duration::from_secs(3));
+    let response = tokio::time::timeout(CALL_PATIENCE, client.resolve(request));
+    response.await.expect("no response").map(drop)
+}
+
+async fn resolve_call<A: Message + Default>(
+    channel: Channel,
+    write: (WriteId, u64),
+    method: &str,
+) -> Result<Option<A>, Status> {
+    let request = resolve_request(write, method, CALL_PATIENCE);
     let resolved = OutcomeServiceClient::new(channel).resolve(request).await?;
     Ok(resolved
         .into_inner()
@@ -187,7 +210,7 @@ fn any_member_returns_the_lost_response_of_a_batch_or_a_range_delete() {
             .await
             .unwrap();
         let method = "/nezha.v1.KvService/BatchWrite";
-        let resolved = resolve_call(asked.channel(), write, method, CALL_PATIENCE).await;
+        let resolved = resolve_call(asked.channel(), write, method).await;
         let response: BatchWriteResponse = resolved.unwrap().unwrap();
         assert_eq!((response.succeeded, response.deleted), (true, 1));
 
@@ -198,7 +221,7 @@ fn any_member_returns_the_lost_response_of_a_batch_or_a_range_delete() {
         let write = new_id(called.channel(), 2).await;
         let deleted = called.kv().delete_range(with_id(range, write.0)).await.unwrap();
         let method = "/nezha.v1.KvService/DeleteRange";
-        let resolved = resolve_call(asked.channel(), write, method, CALL_PATIENCE).await;
+        let resolved = resolve_call(asked.channel(), write, method).await;
         let response: DeleteRangeResponse = resolved.unwrap().unwrap();
         let revision = deleted.into_inner().header.unwrap().revision;
         assert_eq!(
@@ -219,6 +242,7 @@ fn any_member_returns_the_lost_response_of_a_batch_or_a_range_delete() {
 fn a_transaction_with_several_attempts_has_the_outcome_of_the_last_one() {
     const METHOD: &str = "/etcdserverpb.KV/Txn";
     let mut cluster = Cluster::new(3)
+        .plaintext()
         .with_options(&["--election-timeout=30s"])
         .start_and_serve();
     block_on(async {
@@ -226,6 +250,7 @@ fn a_transaction_with_several_attempts_has_the_outcome_of_the_last_one() {
         let leader = cluster.leader().await;
         let conns = cluster.conns();
         let conn = &conns[leader];
+        let address = cluster.nodes[leader].client.clone();
         let followers = [1, 2].map(|i| (leader + i) % 3);
         let last_index = async || conn.status().await.unwrap().last_log_index;
         let wait_beyond = async |log_index| {
@@ -255,14 +280,7 @@ fn a_transaction_with_several_attempts_has_the_outcome_of_the_last_one() {
                 let resume = async {
                     wait_beyond(with_put).await;
                     if is_fenced {
-                        let timeout = Duration::from_secs(3);
-                        // The leader responds only 50 ms before the channel cancels the call.
-                        let pending = eventually("the leader's response", SERVING_PATIENCE, || async {
-                            match resolve_call::<TxnResponse>(conn.channel(), write, METHOD, timeout).await {
-                                Err(status) if status.code() == Code::Cancelled => Err(status.to_string()),
-                                response => Ok(response),
-                            }
-                        });
+                        let pending = resolve_until_timeout(&address, write, METHOD);
                         // The leader sets the fence before it waits for the first attempt.
                         assert_refused(pending.await, Code::DeadlineExceeded, "OUTCOME_UNKNOWN");
                     }
@@ -272,8 +290,7 @@ fn a_transaction_with_several_attempts_has_the_outcome_of_the_last_one() {
             };
             let (put, response) = tokio::join!(conn.put(KEY, "new"), run);
             put.unwrap();
-            let resolved =
-                resolve_call::<TxnResponse>(conns[followers[0]].channel(), write, METHOD, CALL_PATIENCE);
+            let resolved = resolve_call::<TxnResponse>(conns[followers[0]].channel(), write, METHOD);
             let resolved = resolved
                 .await
                 .unwrap()
