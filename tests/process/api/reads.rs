@@ -10,7 +10,7 @@ use nezha_api::v1::{Consistency, ScanRequest};
 use nezha_client::ClientOptions;
 use nezha_jepsen::cluster::programs::planted_kvd;
 use nezha_jepsen::cluster::trace::Tracer;
-use nezha_jepsen::cluster::{Cluster, assert_refused, block_on};
+use nezha_jepsen::cluster::{CALL_PATIENCE, Cluster, assert_refused, block_on};
 use rustix::process::Signal;
 use tonic::Code;
 
@@ -55,29 +55,29 @@ fn a_get_does_not_wait_for_the_disks_of_the_followers() {
 #[test]
 fn a_follower_reads_each_acknowledged_write_without_waiting_for_a_heartbeat() {
     const WRITES: u32 = 40;
-    const HEARTBEAT: Duration = Duration::from_secs(1);
-    let option = format!("--heartbeat-interval={HEARTBEAT:?}");
-    let cluster = Cluster::new(3)
-        .steady()
-        .with_options(&[&option])
-        .start_and_serve();
+    let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
-        let leader = cluster.leader().await;
+        // A read that waited for this member's next heartbeat would miss its deadline. The interval is set
+        // only now, because it would also delay the retries of a starting cluster.
+        let leader = (cluster.leader().await + 1) % 3;
+        let node = &mut cluster.nodes[leader];
+        node.stop();
+        node.extra = vec![format!("--heartbeat-interval={:?}", 2 * CALL_PATIENCE)];
+        node.start();
+        cluster.wait_caught_up().await;
+        cluster.transfer_leader(leader, leader).await;
         let (writer, reader) = (
             cluster.nodes[leader].conn(),
             cluster.nodes[(leader + 1) % 3].conn(),
         );
         let reader_id = reader.status().await.unwrap().header.unwrap().node_id;
-        let mut waited = Duration::ZERO;
         for number in 0..WRITES {
             writer.put("key", number.to_string()).await.unwrap();
-            let began = Instant::now();
             let got = reader.get("key").await.unwrap();
-            waited += began.elapsed();
             assert_eq!(got.value, number.to_string());
             assert_eq!(got.header.unwrap().node_id, reader_id);
         }
-        assert!(waited < WRITES * HEARTBEAT / 5, "{waited:?}");
+        assert_eq!(cluster.leader().await, leader);
     });
 }
 

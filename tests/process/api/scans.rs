@@ -120,7 +120,13 @@ fn a_scan_without_a_reader_expires_and_is_resumed() {
             .resume_key
             .expect("the error of an expired scan has a resume key");
         assert_eq!(Some(&resume_key), rows.last().map(|row| &row.key));
-        // A scan that is read in time continues from the resume key to the end.
+        drop(stream);
+        // With the default lifetime, a scan continues from the resume key to the end, however slow it is.
+        cluster.nodes[0].stop();
+        cluster.nodes[0].extra.clear();
+        cluster.nodes[0].start();
+        cluster.wait_serving().await;
+        let conn = cluster.nodes[0].conn();
         let mut resumed = request(false);
         resumed.resume_key = resume_key;
         let (mut rest, _) = conn.scan(resumed).await.unwrap();
