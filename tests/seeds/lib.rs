@@ -6,6 +6,7 @@
 )]
 #![forbid(unsafe_code)]
 
+use std::hash::{BuildHasher, RandomState};
 use std::process::{Command, Output};
 
 use nezha_vlog::planted::UNKNOWN_BUG_EXIT_CODE;
@@ -14,6 +15,21 @@ use nezha_vlog::planted::UNKNOWN_BUG_EXIT_CODE;
 pub fn replayed_seed() -> Option<u64> {
     let seed = std::env::var("NEZHA_SEED").ok()?;
     Some(seed.parse().expect("NEZHA_SEED is a decimal number"))
+}
+
+/// Returns whether long tests run at full length, as in `make test-all`.
+pub fn is_complete() -> bool {
+    std::env::var_os("NEZHA_TEST_ALL").is_some()
+}
+
+/// Returns the seed of a test: `NEZHA_SEED` if it is set, a new one in `make test-all`, otherwise `fixed`.
+pub fn seed(fixed: u64) -> u64 {
+    match replayed_seed() {
+        Some(seed) => seed,
+        // Tests derive further seeds by adding to this one.
+        None if is_complete() => RandomState::new().hash_one(0) % (1 << 40),
+        None => fixed,
+    }
 }
 
 /// Returns the seeds to run: only `NEZHA_SEED` if it is set, otherwise the first `count`.

@@ -14,9 +14,11 @@ import pytest
 
 from e2e.support import TIMEOUT
 
+pytestmark = pytest.mark.ci
+
 WORKERS, INCREMENTS = 8, 50
 # Seconds until a lease expires, and until its keys must then be deleted.
-TTL, DELAY = 5, 10
+TTL, DELAY = 2, 10
 
 
 @pytest.fixture

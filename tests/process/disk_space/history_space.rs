@@ -13,6 +13,7 @@ use nezha_jepsen::cluster::{Cluster, Conn, SERVING_PATIENCE, block_on, eventuall
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use super::space::{fill, wait_low};
 use crate::harness::collection::with_small_segments;
 use crate::harness::random;
 
@@ -52,11 +53,7 @@ async fn wait_limit(conn: &Conn, bytes_max: u64) {
 #[test]
 fn overwrites_keep_history_and_files_within_their_limits() {
     let seed = random::seed("overwrites_keep_history_and_files_within_their_limits", 35);
-    let scale = if std::env::var_os("NEZHA_TEST_ALL").is_some() {
-        10
-    } else {
-        1
-    };
+    let scale = if nezha_seeds::is_complete() { 10 } else { 1 };
     let history_max = (16 * scale) << 20;
     let segment_bytes = scale << 20;
     let mut cluster = Cluster::new(1);
@@ -145,15 +142,19 @@ fn the_history_survives_a_short_lack_of_space_on_one_follower() {
         cluster.transfer_leader(0, 0).await;
         let conn = cluster.nodes[0].conn();
         overwrite(&conn, seed, 10, |bytes| bytes < 3 << 20).await;
+        let limit = conn.gc_status().await.unwrap().history.unwrap().bytes_max;
+        assert!(limit > 12 << 20, "{limit}");
         disks[1].fill().unwrap();
-        tokio::time::sleep(Duration::from_secs(4)).await;
+        wait_low(&cluster, 1).await;
+        // The limit follows the second disk only if the leader knows that the first one is fuller still.
+        let ballast = fill(disks[2].path(), 48 << 20);
+        wait_limit(&conn, 12 << 20).await;
         let history = conn.gc_status().await.unwrap().history.unwrap();
         assert_eq!(history.oldest_revision, 1, "{history:?}");
+        std::fs::remove_file(ballast).unwrap();
         // All disks are almost full, but still accept the new limit.
         disks[1].free().unwrap();
-        let ballast = disks
-            .each_ref()
-            .map(|disk| crate::disk_space::space::fill(disk.path(), 5 << 20));
+        let ballast = disks.each_ref().map(|disk| fill(disk.path(), 5 << 20));
         wait_limit(&conn, 1 << 20).await;
         ballast
             .iter()

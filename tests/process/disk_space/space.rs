@@ -256,7 +256,7 @@ fn fill_up(disk: &Path) -> PathBuf {
     path
 }
 
-async fn wait_low(cluster: &Cluster, i: usize) {
+pub async fn wait_low(cluster: &Cluster, i: usize) {
     eventually(
         "the member to detect that its disk is full",
         SERVING_PATIENCE,
