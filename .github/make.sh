@@ -1,5 +1,5 @@
 #!/bin/bash
-# Runs make as root in Debian, with its own Docker engine, and with all caches in target/. GitHub's runners have
+# Runs .ci/run, or make with these arguments, as root in Debian, with its own Docker engine, and with all caches in target/. GitHub's runners have
 # Ubuntu, whose newer C library would make the programs unusable on Debian 12. Only for disposable machines: the
 # container is privileged.
 set -euo pipefail

@@ -1,6 +1,6 @@
 #!/bin/bash
 # Runs the tests with instrumented programs, and prints the lines of src/raft/, src/store/, vlog/ and gc/ that no test runs.
-# Usage: coverage.sh [OPTION of run.py]... With the option --report, it runs no test.
+# Usage: coverage.sh [SECTION,SECTION...]. With --report instead, it runs no test. Needs conda, and takes more than an hour.
 # It then deletes the instrumented programs from target/release. A failed test does not stop it, but sets its exit code.
 set -euo pipefail
 
@@ -13,15 +13,15 @@ cd "$(dirname "$0")/.."
 folder=$PWD/target/coverage tools=target/llvm-tools/bin
 deploy/setup/deps.sh conda llvm-tools "$(rustc -vV | sed -n 's/^LLVM version: //p')"
 if [ "${1:-}" != --report ]; then
-    mkdir -p "$folder"
+    rm -rf "$folder" && mkdir -p "$folder"
     export NEZHA_PROFILE=release
     export RUSTC_WORKSPACE_WRAPPER=$PWD/tests/coverage.sh LLVM_PROFILE_FILE="$folder/%c%4m.profraw"
     trap 'rm -f target/release/{kvd,kvctl,nezha-sim}' EXIT
-    tests/run.py --only build
+    make ci ONLY="${1:-unit,process,simulation,faults,etcd,migration}" || code=$?
     ln -f target/release/{kvd,nezha-sim} "$folder"
-    tests/run.py "$@" || code=$?
+    cargo test --workspace --locked --no-run --message-format=json >"$folder/tests.json"
 fi
-mapfile -t tests < <(grep -oP '"executable":"\K[^"]+' target/test/tests.json)
+mapfile -t tests < <(grep -oP '"executable":"\K[^"]+' "$folder/tests.json")
 $tools/llvm-profdata merge --sparse --failure-mode=all --output "$folder/all.profdata" "$folder"/*.profraw
 $tools/llvm-cov export --format=lcov --instr-profile "$folder/all.profdata" --ignore-filename-regex '/tests|planted|/crash_fs/' \
     "$folder/kvd" --object="$folder/nezha-sim" "${tests[@]/#/--object=}" --sources src/raft src/store vlog/src gc/src |

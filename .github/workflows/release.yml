@@ -19,14 +19,16 @@ jobs:
           - { architecture: amd64, runner: ubuntu-24.04 }
           - { architecture: arm64, runner: ubuntu-24.04-arm }
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: 90
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
       - name: Check that the tag names the version
         run: grep --fixed-strings --line-regexp "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
-      - run: .github/make.sh package-test
+      - uses: mamba-org/setup-micromamba@v2
+      - run: .github/make.sh package
+      - run: .github/make.sh ci ONLY=deploy/test_package.py NEZHA_PACKAGE_DIR=target/package STRICT=1
       - uses: actions/upload-artifact@v6
         with:
           name: package-${{ matrix.architecture }}

@@ -1,5 +1,4 @@
-# A commit runs the sections of `make test` and `make ci` side by side, with all third-party systems. Each night, and for a
-# release, the jobs of `make test-all` run instead, with new seeds.
+# A commit runs .ci/run. Each night, and for a release, the sections of `make test-all` also run, side by side and with new seeds.
 name: Test
 
 on:
@@ -13,9 +12,6 @@ on:
 permissions:
   contents: read
 
-env:
-  TARGET: ${{ (github.event_name == 'schedule' || github.ref_type == 'tag') && 'test-all' || 'test' }}
-
 jobs:
   # This check downloads RustSec's database, so it is not a part of `make ci`.
   advisories:
@@ -26,14 +22,31 @@ jobs:
         with:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
-      - run: deploy/setup/deps.sh cargo_deny
-      - run: target/cargo-deny/bin/cargo-deny --locked check advisories
+      - run: deploy/setup/deps.sh ci
+      - run: target/ci/bin/cargo-deny --locked check advisories
+
+  ci:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+          # The upgrade test builds the last release.
+          fetch-depth: 0
+      - uses: mamba-org/setup-micromamba@v2
+      - uses: actions/cache@v4
+        with:
+          path: target
+          key: ci-${{ hashFiles('Cargo.lock', 'tests/e2e/releases/build.sh') }}
+      - run: .github/make.sh
 
   build:
+    if: github.event_name == 'schedule' || github.ref_type == 'tag'
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     outputs:
-      jobs: ${{ steps.list.outputs.jobs }}
+      sections: ${{ steps.list.outputs.sections }}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -42,27 +55,25 @@ jobs:
       - uses: actions/cache@v4
         with:
           path: target
-          key: ${{ env.TARGET }}-${{ hashFiles('Cargo.lock') }}-${{ github.run_id }}
-          restore-keys: ${{ env.TARGET }}-${{ hashFiles('Cargo.lock') }}-
-      - run: .github/make.sh "$TARGET" ONLY=build && sudo rm -rf target/test
+          key: all-${{ hashFiles('Cargo.lock') }}-${{ github.run_id }}
+          restore-keys: all-${{ hashFiles('Cargo.lock') }}-
+      - name: Build everything, with the shortest section
+        run: .github/make.sh test-all ONLY=setup
       - id: list
-        run: |
-          if [ "$TARGET" = test ]; then jobs=$(tests/run.py --list; tests/run.py --list --only systems); else jobs=$(tests/run.py --list --all); fi
-          echo "jobs=$(jq -cRn '[inputs] - ["build"]' <<<"$jobs")" >>"$GITHUB_OUTPUT"
+        run: echo "sections=$(tests/section.sh --list | jq -cRn '[inputs]')" >>"$GITHUB_OUTPUT"
 
-  test:
+  all:
     needs: build
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 300
     strategy:
       fail-fast: false
       matrix:
-        job: ${{ fromJSON(needs.build.outputs.jobs) }}
+        section: ${{ fromJSON(needs.build.outputs.sections) }}
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-          # The job upgrade builds the last release.
           fetch-depth: 0
       - name: Make the sources older than their build, so that cargo does not repeat it
         run: find . -path ./.git -prune -o -exec touch --date=2000-01-01 {} +
@@ -70,13 +81,8 @@ jobs:
       - uses: actions/cache/restore@v4
         with:
           path: target
-          key: ${{ env.TARGET }}-${{ hashFiles('Cargo.lock') }}-${{ github.run_id }}
+          key: all-${{ hashFiles('Cargo.lock') }}-${{ github.run_id }}
           fail-on-cache-miss: true
-      - run: .github/make.sh "$TARGET" ONLY="$JOB" STRICT=1
+      - run: .github/make.sh test-all ONLY="$SECTION" STRICT=1
         env:
-          JOB: ${{ matrix.job }}
-      - if: failure()
-        uses: actions/upload-artifact@v6
-        with:
-          name: logs-${{ matrix.job }}
-          path: target/test/*.log
+          SECTION: ${{ matrix.section }}

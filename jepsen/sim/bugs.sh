@@ -3,6 +3,8 @@
 # it misses a bug. Default: all bugs that the simulation can find. Usage: bugs.sh [BUG...]
 set -euo pipefail
 cd "$(dirname "$0")/../.."
+deploy/setup/build.sh release
+cargo build --profile planted --workspace --locked --features nezha-sim/testing --bin nezha-sim
 
 # The simulation cannot find vote-unordered: Raft waits for each write, so that a vote cannot overtake a
 # queued write. The crash tests of the log find this bug.

@@ -94,9 +94,6 @@ struct BugsArgs {
     /// Bugs to look for, separated by commas [default: all]
     #[arg(long, value_name = "BUGS")]
     only: Option<String>,
-    /// Choose N of these bugs at random
-    #[arg(long, value_name = "N")]
-    pick: Option<usize>,
     /// Time limit for each bug, in minutes. Most bugs need one or two, but some need a rare order of faults
     #[arg(long, default_value_t = 15, value_name = "N")]
     minutes: u64,
@@ -139,7 +136,6 @@ fn hunt(args: &BugsArgs) -> anyhow::Result<u8> {
         kvd: &run::kvd(args.kvd.as_ref()),
         dir: &args.dir,
         only: args.only.as_deref(),
-        pick: args.pick,
         minutes: args.minutes,
         seed: args.seed,
     })?;

@@ -1,45 +1,67 @@
 """Options and fixtures of all tests."""
 
 import contextlib
+import functools
 import os
 import pathlib
-import random
+import re
+import shutil
 import tempfile
 
 import pytest
 
 pytest.register_assert_rewrite("e2e.migration.stores")
 
+from clusters import ROOT
 from e2e.servers import Etcd, Nezha, started
-from e2e.support import MEMORY, SEED, report_left_out
+from e2e.support import MEMORY, PYTHON, SEED, output, run
+
+# Commands that succeed if the machine has something that is not just a program. Root in a container may lack namespaces.
+PROBES = {
+    "root": [ROOT / "tests/isolate.sh", "true"],
+    "docker": ["sh", "-c", f"docker ps && '{ROOT}/deploy/compose.sh' version && '{ROOT}/deploy/base.sh'"],
+    "etcd": [PYTHON, "-c", "from e2e.support import find_etcd; find_etcd()"],
+}
 
 
 def pytest_addoption(parser):
-    parser.addoption("--pick", type=int, metavar="N", help="run only N of the long tests, which NEZHA_SEED draws")
-    parser.addoption("--seconds", type=int, metavar="N", help="run only as many checks of Kubernetes as fit into N seconds")
     parser.addoption("--control", action="store_true", help="test a real etcd instead of Nezha, where a test supports both")
-
-
-def pytest_configure(config):
-    config.addinivalue_line("markers", "drawn: a long test, which --pick and NEZHA_SHARD can omit")
-    config.addinivalue_line("markers", "check(seconds, mandatory, needs): a check of Kubernetes; see kubernetes/checks/conftest.py")
 
 
 def pytest_report_header():
     return f"replay: NEZHA_SEED={SEED}"
 
 
-@pytest.hookimpl(trylast=True)
-def pytest_collection_modifyitems(config, items):
-    """Selects the drawn tests, and runs them in random order, at the position of the first one."""
-    if drawn := [item for item in items if item.get_closest_marker("drawn")]:
-        # `make test-all` divides them between its jobs.
-        shard, shards = map(int, os.environ.get("NEZHA_SHARD", "0/1").split("/"))
-        first, own = items.index(drawn[0]), drawn[shard::shards]
-        random.Random(SEED).shuffle(own)
-        picked = own[: config.getoption("pick")]
-        report_left_out(own[len(picked) :])
-        items[first:] = picked + [item for item in items[first:] if item not in drawn]
+@functools.cache
+def machine_has(need):
+    if need in PROBES:
+        return run(*PROBES[need], check=False).returncode == 0
+    return bool(shutil.which(need) or shutil.which(ROOT / need))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item):
+    for marker in item.iter_markers("needs"):
+        for need in marker.args:
+            if not machine_has(need):
+                end = pytest.fail if os.environ.get("STRICT") else pytest.skip
+                end(f"needs {need}")
+
+
+@pytest.fixture(scope="session")
+def removing_images():
+    """Removes the Docker images of the tests at the end."""
+    yield
+    images = output("docker", "images", "--format", "{{.Repository}}:{{.Tag}}").split()
+    own = [tag for tag in images if re.fullmatch(r"nezha:(test|test-next|docs|package-test)(-etcd)?|nezha-machine:latest", tag)]
+    run("docker", "rmi", *own, check=False)
+    run("docker", "image", "prune", "--force", "--filter", "label=nezha.stage", check=False)
+
+
+@pytest.fixture(scope="session")
+def images(removing_images):
+    """Builds the images nezha:test and nezha:test-next."""
+    run(ROOT / "tests/e2e/deploy/images.sh", timeout=None)
 
 
 @pytest.fixture

@@ -13,10 +13,10 @@ from clusters import ROOT, Failed, short
 # The programs under test.
 PROGRAMS = pathlib.Path(os.environ.get("NEZHA_BIN_DIR", ROOT / "target/release")).resolve()
 KVD, KVCTL = PROGRAMS / "kvd", PROGRAMS / "kvctl"
-# Child processes inherit the seed.
-SEED = int(os.environ.setdefault("NEZHA_SEED", str(random.getrandbits(30))))
-# Whether long tests run completely, as in `make test-all`.
+# Whether long tests run completely and with a new seed, as in `make test-all`.
 IS_COMPLETE = "NEZHA_TEST_ALL" in os.environ
+# Child processes inherit the seed.
+SEED = int(os.environ.setdefault("NEZHA_SEED", str(random.getrandbits(30) if IS_COMPLETE else 1)))
 # Seconds after which a test stops waiting for a server or a client.
 TIMEOUT = 60
 # File system in memory, for the data of servers. If it is small, as in containers, the default directory for
@@ -28,6 +28,9 @@ GO = {"GO111MODULE": "off", "GOPATH": str(GOPATH), "GOCACHE": str(ROOT / "target
 PYTHON = ROOT / "deploy/setup/python.sh"
 # Other programs in Python, such as Patroni, must use their own modules.
 os.environ.pop("PYTHONPATH", None)
+# The programs of `deps.sh systems`. They come last, because these folders also have the programs of their dependencies.
+for folder in ("systems/bin", "servers/usr/bin", "servers/usr/sbin"):
+    os.environ["PATH"] += f":{ROOT}/target/{folder}"
 
 
 def expect(condition, message):
@@ -99,8 +102,3 @@ def on_failure(request, report):
         raise
     if request.session.testsfailed > failures:
         report()
-
-
-def report_left_out(tests):
-    """Names the long tests that the seed has not drawn. tests/run.py counts these lines."""
-    print(*(f"\nleft out: {test.nodeid}" for test in tests))

@@ -2,8 +2,8 @@
 //!
 //! Goal: the guarantees of the README hold through kills, network partitions, power cuts, disk failures and
 //! invalid input.
-//! Method: each file tests one property. Each test starts its own clusters on its own addresses. Some tests
-//! need root. Each test prints its seed; `NEZHA_SEED` replays it.
+//! Method: each file tests one property. Each test starts its own clusters on its own addresses, and prints
+//! its seed; `NEZHA_SEED` replays it. The slow tests and those that need root have `#[ignore]`.
 #![forbid(unsafe_code)]
 #![allow(
     clippy::unwrap_used,

@@ -2,7 +2,6 @@
 //! Method: the real binary against a real kvd. `script` of util-linux provides the terminal for the question.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::hash::{BuildHasher, RandomState};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::process::Command;
 
@@ -201,7 +200,7 @@ fn a_user_with_one_prefix_finishes_a_failed_revert() {
 
 #[tokio::test]
 async fn random_reverts_equal_a_model() {
-    let seed = nezha_seeds::replayed_seed().unwrap_or(RandomState::new().hash_one(0));
+    let seed = nezha_seeds::seed(1);
     println!("NEZHA_SEED={seed}");
     let mut state = seed;
     let mut below = |end: usize| {

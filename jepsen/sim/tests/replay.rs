@@ -11,7 +11,7 @@ use nezha_sim::write_cost::WriteCost;
 
 const QUICK: &str = "--conditions=0/0";
 
-/// Runs `nezha-sim` from the directory `NEZHA_BIN_DIR`, which `make test` sets to that of the release build,
+/// Runs `nezha-sim` from the directory `NEZHA_BIN_DIR`, which `make ci` sets to that of the release build,
 /// else the one that cargo has built for these tests.
 fn sim(args: &[&str]) -> Output {
     let built = PathBuf::from(env!("CARGO_BIN_EXE_nezha-sim"));
@@ -23,6 +23,23 @@ fn line(args: &[&str]) -> SeedResult {
     let output = sim(&[args, &["--json"]].concat());
     let text = String::from_utf8(output.stdout).unwrap();
     serde_json::from_str(text.lines().last().unwrap()).unwrap()
+}
+
+fn assert_passes(args: &[&str]) {
+    let output = sim(args);
+    let told = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && told.contains(", 0 failed"), "{told}");
+}
+
+#[test]
+fn short_runs_with_faults_pass() {
+    assert_passes(&["--seeds", "1..3", "--seconds", "4", QUICK]);
+}
+
+#[test]
+#[ignore = "slow"]
+fn whole_runs_in_all_conditions_pass() {
+    assert_passes(&["--seeds", "101..109"]);
 }
 
 #[test]

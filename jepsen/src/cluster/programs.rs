@@ -23,7 +23,7 @@ pub fn planted_kvd() -> PathBuf {
     target_dir().join("debug/kvd")
 }
 
-/// A program under test from the directory `NEZHA_BIN_DIR`, which `make test` sets to the release build.
+/// A program under test from the directory `NEZHA_BIN_DIR`, which `make ci` sets to the release build.
 /// Default: the directory of [`planted_kvd`]. Under `cargo test`, the first call then blocks until cargo has
 /// built kvd and kvctl.
 pub fn program(name: &str) -> PathBuf {
@@ -37,7 +37,7 @@ pub fn program(name: &str) -> PathBuf {
     };
     assert!(
         path.exists(),
-        "{} is missing: run `make tools`, or set NEZHA_BIN_DIR",
+        "{} is missing: run `make test`, or set NEZHA_BIN_DIR",
         path.display()
     );
     path
@@ -45,23 +45,18 @@ pub fn program(name: &str) -> PathBuf {
 
 /// Builds kvd and kvctl if cargo runs this test. Cargo itself builds only the program of the tested package.
 fn build_programs_of_other_packages() {
-    let (Some(cargo), Ok(tested)) = (std::env::var_os("CARGO"), std::env::var("CARGO_PKG_NAME")) else {
+    let Some(cargo) = std::env::var_os("CARGO") else {
         return;
     };
-    // The features add the planted bugs.
-    for (package, features) in [("nezha", "testing"), ("kvctl", "nezha-backup/testing")] {
-        // With --release, cargo has built the program into another directory.
-        if package == tested && cfg!(debug_assertions) {
-            continue;
-        }
-        let status = Command::new(&cargo)
-            .args(["build", "--locked", "--package", package, "--features", features])
-            .arg("--target-dir")
-            .arg(target_dir())
-            .status()
-            .expect("cargo must start");
-        assert!(status.success(), "cannot build the package {package}");
-    }
+    // An example gives the crates the features of `cargo test --workspace`. So kvd has the planted bugs, and
+    // nothing is compiled twice.
+    let status = Command::new(cargo)
+        .args(["build", "--quiet", "--workspace", "--locked"])
+        .args(["--bin=kvd", "--bin=kvctl", "--example=hello", "--target-dir"])
+        .arg(target_dir())
+        .status()
+        .expect("cargo must start");
+    assert!(status.success(), "cannot build kvd and kvctl");
 }
 
 /// The server under test.

@@ -243,8 +243,6 @@ impl Recipe {
             nodes: 3,
             seed: Some(seed),
             only: Some(self.only.to_owned()),
-            pick: None,
-            also: None,
             workload: self.workload.to_owned(),
             rate: self.rate,
             clients: 24,
@@ -306,7 +304,7 @@ mod tests {
         assert_eq!(names.len(), RECIPES.len());
         for recipe in RECIPES {
             let options = recipe.options(Path::new("kvd"), Path::new("dir"), 1, 30, true);
-            assert!(options.kinds(0).is_ok(), "{}", recipe.bug);
+            assert!(options.kinds().is_ok(), "{}", recipe.bug);
             assert!(workload::named(&options.workload).is_ok(), "{}", recipe.bug);
             let env = options.env().unwrap();
             assert_eq!(env, [("NEZHA_PLANTED_BUG".to_owned(), recipe.bug.to_owned())]);

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result};
 
 use super::bugs::{self, Recipe};
-use super::options::pick;
 use super::{RunOutcome, RunResult, run};
 
 /// Duration of the faults in the first run; each further run is longer.
@@ -37,11 +36,9 @@ pub struct Hunt<'a> {
     pub dir: &'a Path,
     /// Bugs to look for; `None` means all.
     pub only: Option<&'a str>,
-    /// Number of these bugs to choose at random.
-    pub pick: Option<usize>,
     /// Time limit for each bug, in minutes.
     pub minutes: u64,
-    /// Seed of the choice and of the runs; `None` means random.
+    /// Seed of the runs; `None` means random.
     pub seed: Option<u64>,
 }
 
@@ -53,9 +50,8 @@ pub fn hunt(what: &Hunt<'_>) -> Result<bool> {
     let Hunt {
         kvd, dir, minutes, ..
     } = *what;
-    let mut recipes = bugs::named(what.only).map_err(anyhow::Error::msg)?;
+    let recipes = bugs::named(what.only).map_err(anyhow::Error::msg)?;
     let seed = what.seed.unwrap_or_else(|| rand::random::<u32>().into());
-    pick(&mut recipes, what.pick, seed);
     let budget = Duration::from_secs(minutes * 60);
     nezha_support::outln!(
         "seed {seed}, {} bugs, at most {minutes} min for each",

@@ -66,7 +66,7 @@ pub struct RunResult {
 pub fn run(options: &Options) -> Result<RunResult> {
     let workloads = workload::named(&options.workload).map_err(anyhow::Error::msg)?;
     let seed = options.seed.unwrap_or_else(|| rand::random::<u32>().into());
-    let kinds = options.kinds(seed).map_err(anyhow::Error::msg)?;
+    let kinds = options.kinds().map_err(anyhow::Error::msg)?;
     let context = RunContext {
         options,
         seed,

@@ -2,7 +2,6 @@ use std::path::PathBuf;
 
 use clap::Args;
 use rand::rngs::StdRng;
-use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 
 use crate::nemesis::FaultKind;
@@ -31,12 +30,6 @@ pub struct Options {
     /// all, none [default: all]
     #[arg(long, value_name = "FAULTS")]
     pub only: Option<String>,
-    /// Choose N of these faults at random
-    #[arg(long, value_name = "N")]
-    pub pick: Option<usize>,
-    /// Inject these faults too, in addition to those that --pick chooses
-    #[arg(long, value_name = "FAULTS", requires = "pick")]
-    pub also: Option<String>,
     /// Workloads, separated by commas; mixed: all
     #[arg(long, default_value = workload::MIXED, value_name = "NAMES")]
     pub workload: String,
@@ -90,14 +83,6 @@ pub fn kvd(given: Option<&PathBuf>) -> PathBuf {
     given.cloned().unwrap_or_else(default)
 }
 
-/// Keeps `count` items, chosen with the seed; `None` keeps all.
-pub fn pick<T>(items: &mut Vec<T>, count: Option<usize>, seed: u64) {
-    if let Some(count) = count {
-        items.shuffle(&mut StdRng::seed_from_u64(seed));
-        items.truncate(count);
-    }
-}
-
 /// Adds the option `name` unless `options` has it.
 fn set_default(options: &mut Vec<String>, name: &str, value: &str) {
     if !options
@@ -109,17 +94,11 @@ fn set_default(options: &mut Vec<String>, name: &str, value: &str) {
 }
 
 impl Options {
-    /// The fault kinds of a run with this seed.
+    /// The fault kinds of the run.
     ///
     /// Errors: unknown names.
-    pub fn kinds(&self, seed: u64) -> Result<Vec<FaultKind>, String> {
+    pub fn kinds(&self) -> Result<Vec<FaultKind>, String> {
         let mut kinds = FaultKind::parse_list(self.only.as_deref().unwrap_or("all"))?;
-        pick(&mut kinds, self.pick, seed);
-        let also = self
-            .also
-            .as_deref()
-            .map_or(Ok(Vec::new()), FaultKind::parse_list)?;
-        kinds.extend(also);
         kinds.sort();
         kinds.dedup();
         Ok(kinds)
@@ -163,12 +142,6 @@ impl Options {
         if let Some(only) = &self.only {
             words.push(format!("--only {only}"));
         }
-        if let Some(pick) = self.pick {
-            words.push(format!("--pick {pick}"));
-        }
-        if let Some(also) = &self.also {
-            words.push(format!("--also {also}"));
-        }
         words.push(format!("--nodes {} --disk-mib {}", self.nodes, self.disk_mib));
         words.extend(self.kvd.iter().map(|kvd| format!("--kvd {}", kvd.display())));
         words.extend(
@@ -208,18 +181,14 @@ mod tests {
     fn the_defaults_are_small_segments_and_all_faults() {
         assert_eq!(parse(&[]).kvd_option, SNAPSHOTS);
         assert_eq!(parse(&["--kvd-option=--gc=off"]).kvd_option, ["--gc=off"]);
-        assert_eq!(parse(&[]).kinds(7).unwrap().len(), FaultKind::all().count());
+        assert_eq!(parse(&[]).kinds().unwrap().len(), FaultKind::all().count());
     }
 
     #[test]
     fn the_command_repeats_the_run() {
         let options = parse(&[
             "--only",
-            "process",
-            "--pick",
-            "2",
-            "--also",
-            "gc",
+            "kill,gc",
             "--nodes",
             "5",
             "--kvd-option=--gc=off",
@@ -231,9 +200,7 @@ mod tests {
         let again = parse(&words);
         assert_eq!(again.seed, Some(7));
         assert_eq!(again.command(7), command);
-        let kinds = again.kinds(7).unwrap();
-        assert_eq!((kinds.len(), kinds.last()), (3, Some(&FaultKind::Gc)));
-        assert_eq!(kinds, options.kinds(7).unwrap());
+        assert_eq!(again.kinds().unwrap(), [FaultKind::Kill, FaultKind::Gc]);
         assert_eq!(again.env().unwrap(), [("A".to_owned(), "b".to_owned())]);
     }
 
@@ -267,6 +234,6 @@ mod tests {
     fn bad_options_are_refused() {
         assert!(Line::try_parse_from(["x", "--nodes", "4"]).is_err());
         assert!(parse(&["--kvd-env=A"]).env().is_err());
-        assert!(parse(&["--only", "kil"]).kinds(7).is_err());
+        assert!(parse(&["--only", "kil"]).kinds().is_err());
     }
 }

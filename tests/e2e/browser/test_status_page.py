@@ -10,10 +10,14 @@ import subprocess
 import tempfile
 import urllib.parse
 
+import pytest
+
 import clusters
 from clusters import ROOT, Failed, say, wait_for
 from e2e.browser.chromium import Chromium
 from e2e.support import KVCTL, KVD, background
+
+pytestmark = pytest.mark.needs("chromium")
 
 PASSWORD = "password-of-root"
 VALUE = b"secret-value" * 100

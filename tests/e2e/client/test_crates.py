@@ -7,8 +7,12 @@ import subprocess
 import tarfile
 import tempfile
 
+import pytest
+
 from clusters import ROOT
 from e2e.support import IS_COMPLETE
+
+pytestmark = pytest.mark.ci
 
 # The crates, and the files that each one needs besides its code, README and licence.
 CRATES = {"nezha-api": ["NOTICE", "build.rs"], "nezha-client": [], "nezha-transport": []}

@@ -87,6 +87,7 @@ def examples(start):
         yield running
 
 
+@pytest.mark.ci
 def test_rust_hello(examples):
     assert 'include_str!("../examples/hello.rs")' in (ROOT / "proto/client/src/lib.rs").read_text(), "not on the first page"
     source = (SOURCES / "hello.rs").read_text().splitlines(keepends=True)
@@ -95,12 +96,14 @@ def test_rust_hello(examples):
     assert examples.run("hello", text=True) == 'Some(b"hello")\n'
 
 
+@pytest.mark.ci
 def test_rust_bank(examples):
     assert examples.run("bank", "30", text=True) == "bank/ada: 70\nbank/bob: 30\n"
     refused = subprocess.run(examples.command("bank", "101"), capture_output=True, timeout=PROGRAM_TIMEOUT, check=False)
     assert refused.returncode == 1 and b"not enough money" in refused.stderr, refused
 
 
+@pytest.mark.ci
 def test_rust_files(examples):
     # A value has at most 16 MiB.
     old, new = os.urandom(17 * MIB + 1), os.urandom(2 * MIB)
@@ -122,6 +125,7 @@ def test_rust_files(examples):
     assert examples.run("files", "get", "a2") == b""
 
 
+@pytest.mark.ci
 def test_rust_discovery(examples):
     def wait_listed(*addresses):
         line = "{" + ", ".join(map(json.dumps, addresses)) + "}"
@@ -142,6 +146,7 @@ def test_rust_discovery(examples):
     wait_listed("b:1", "c:1")
 
 
+@pytest.mark.ci
 def test_rust_election(examples):
     def report(revision=0):
         """Returns the token, the writer and the revision of the report, or None."""
@@ -167,12 +172,14 @@ def test_rust_election(examples):
     assert len({each[0] for each in reports}) == len({each[:2] for each in reports}) >= 3, reports
 
 
+@pytest.mark.ci
 def test_python(examples):
     runs = [examples.spawn([PYTHON, SOURCES / "etcd/counter.py", endpoint]) for endpoint in examples.cluster.endpoints()]
     values = [int(run.communicate(timeout=PROGRAM_TIMEOUT)[0]) for run in runs]
     assert sorted(values) == [1, 2, 3], values
 
 
+@pytest.mark.needs("go")
 def test_golang(examples):
     def create(key):
         absent = {"key": encode(key), "target": "VERSION", "version": 0}
@@ -194,5 +201,6 @@ def test_golang(examples):
     assert lines == ["PUT app/a 1", "PUT app/b 1", "DELETE app/a"], lines
 
 
+@pytest.mark.ci
 def test_each_example_in_rust_has_a_test():
     assert all(f"test_rust_{file.stem}" in globals() for file in SOURCES.glob("*.rs"))

@@ -3,7 +3,11 @@
 import re
 import subprocess
 
+import pytest
+
 from clusters import ROOT
+
+pytestmark = [pytest.mark.ci, pytest.mark.needs("target/grpc-python/bin/python")]
 
 PYTHON = ROOT / "target/grpc-python/bin/python"
 SCHEMA = ROOT / "proto/schema"

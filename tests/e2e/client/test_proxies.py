@@ -16,6 +16,8 @@ from clusters import wait_for
 from e2e.servers import Nezha, started
 from e2e.support import KVCTL, KVD, background, run
 
+pytestmark = pytest.mark.needs("nginx")
+
 NGINX = """daemon off; master_process off; pid pid; events {{ }}
 http {{
     access_log off; client_max_body_size 0; grpc_read_timeout 1h; client_body_timeout 1h;

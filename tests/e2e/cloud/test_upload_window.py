@@ -5,9 +5,13 @@ import socket
 import struct
 import time
 
+import pytest
+
 from e2e.support import TIMEOUT
 from units import KIB, MIB
 from wire import ACK, DATA, END_HEADERS, HEADERS, PING, SETTINGS, frame
+
+pytestmark = pytest.mark.ci
 
 WINDOW_UPDATE = 8
 INITIAL_WINDOW_SIZE = 4

@@ -11,6 +11,8 @@ import pytest
 from clusters import ROOT
 from e2e.support import output, run
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.fixture(scope="module")
 def clone(tmp_path_factory):

@@ -21,6 +21,8 @@ from e2e.deploy import hardening
 from e2e.deploy.docker import Attendant, Cluster, Disks, docker, inspect
 from e2e.support import expect, on_failure, run
 
+pytestmark = [pytest.mark.needs("root", "docker"), pytest.mark.usefixtures("images")]
+
 PROJECT, SUBNET, FIRST_PORT = "nezha-test", "10.239.80.0/24", 18679
 # images.sh builds them.
 IMAGE, NEXT_IMAGE = "nezha:test", "nezha:test-next"
@@ -184,7 +186,6 @@ def test_hardened(loaded):
     say("all containers are hardened and have no shell; clients cannot connect to the peer port")
 
 
-@pytest.mark.drawn
 def test_kill(loaded):
     leader = loaded.cluster.leader()
     id = loaded.cluster.id(leader)
@@ -192,7 +193,6 @@ def test_kill(loaded):
     loaded.fault("the leader's container is killed", CRASH_MS, kill, start)
 
 
-@pytest.mark.drawn
 def test_crash(loaded):
     """Kills the process and not the container, which must restart automatically."""
     leader = loaded.cluster.leader()
@@ -203,14 +203,12 @@ def test_crash(loaded):
     expect(restarts() == before + 1, f"{leader} did not restart automatically")
 
 
-@pytest.mark.drawn
 def test_pause(loaded):
     id = loaded.cluster.id(loaded.cluster.leader())
     pause, unpause = (lambda: docker("pause", id)), (lambda: docker("unpause", id))
     loaded.fault("the leader's container is paused", CRASH_MS, pause, unpause, hold=5)
 
 
-@pytest.mark.drawn
 @pytest.mark.parametrize("networks", [("peers",), ("peers", "clients"), ("clients",)], ids="-".join)
 def test_cut_off(loaded, networks):
     leader = loaded.cluster.leader()
@@ -250,12 +248,10 @@ def fill_disk(loaded, node, name):
     loaded.fault(name, OTHER_MS, fill, ballast.unlink, hold=6)
 
 
-@pytest.mark.drawn
 def test_fill_follower(loaded):
     fill_disk(loaded, loaded.cluster.followers()[0], "a follower's disk is full")
 
 
-@pytest.mark.drawn
 def test_fill_leader(loaded):
     fill_disk(loaded, loaded.cluster.leader(), "the leader's disk is full")
 

@@ -10,8 +10,12 @@ import re
 import shutil
 import textwrap
 
+import pytest
+
 from clusters import ROOT
 from e2e.support import expect, run
+
+pytestmark = pytest.mark.needs("target/kubernetes/bin/kubectl")
 
 CHART = ROOT / "deploy/kubernetes"
 RULES = CHART / "prometheus-operator/nezha-rules.yaml"

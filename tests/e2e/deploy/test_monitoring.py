@@ -14,10 +14,14 @@ import time
 import urllib.parse
 import urllib.request
 
+import pytest
+
 import clusters
 from clusters import ROOT, wait_for
 from e2e.deploy.alert_scenarios import SCENARIOS, Cluster
 from e2e.support import KVCTL, background, equal, run
+
+pytestmark = pytest.mark.needs("prometheus", "curl", "strace")
 
 MONITORING = ROOT / "deploy/monitoring"
 RULES = (MONITORING / "rules.yml").read_text()

@@ -1,4 +1,4 @@
-"""Tests the files that deploy/package/build.sh has written into NEZHA_PACKAGE_DIR, on three fresh Debian machines with systemd.
+"""Tests a package of the tested programs, or the files in NEZHA_PACKAGE_DIR, on three fresh Debian machines with systemd.
 
 The test runs all commands of docs/operating/production.md and upgrades.md. A comment in the first line of each block
 names its machines. It also runs the procedures of recovery.md, one after the other.
@@ -17,7 +17,9 @@ import pytest
 from clusters import ROOT, wait_for
 from e2e.deploy.docker import docker
 from e2e.docs.blocks import blocks, sections_of
-from e2e.support import expect, on_failure, output, run
+from e2e.support import PROGRAMS, expect, on_failure, output, run
+
+pytestmark = pytest.mark.needs("root", "docker", "dpkg-shlibdeps")
 
 MACHINES = ROOT / "tests/e2e/deploy/machines.sh"
 NAME = "nezha-package"
@@ -110,12 +112,14 @@ def check_files(folder, package, work):
 
 
 @pytest.fixture(scope="module", autouse=True)
-def machines(request):
+def machines(request, removing_images):
     def print_journals():
         for host in HOSTS:
             print(docker("exec", f"{NAME}-{host}", "journalctl", "-unezha*", "-uetcd", "--lines=30", check=False))
 
     folder = ROOT / os.environ.get("NEZHA_PACKAGE_DIR", "target/test/package")
+    if "NEZHA_PACKAGE_DIR" not in os.environ:
+        run(ROOT / "deploy/package/build.sh", PROGRAMS, folder, "nezha:package-test", variables={"DPKG_DEB_COMPRESSOR_TYPE": "none"})
     [package] = folder.glob("*.deb")
     request.addfinalizer(lambda: run(MACHINES, "down", NAME))
     with on_failure(request, print_journals):

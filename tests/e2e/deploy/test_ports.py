@@ -10,6 +10,8 @@ from clusters import wait_for
 from e2e.deploy.docker import Cluster, docker, inspect
 from e2e.support import KVCTL, TIMEOUT, output, run
 
+pytestmark = [pytest.mark.needs("root", "docker", "nft"), pytest.mark.usefixtures("images")]
+
 # images.sh builds it.
 IMAGE = "nezha:test"
 PROJECT, SUBNET, FIRST_PORT = "nezha-ports", "10.239.82.0/24", 18779

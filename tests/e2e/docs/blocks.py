@@ -94,7 +94,7 @@ PREAMBLE += """docker() {
 BLOCK = re.compile(r"^```([a-z ]+)\n(.*?)^```\n", re.DOTALL | re.MULTILINE)
 ENV = {
     **os.environ,
-    "PATH": f"{ROOT}/target/systems/bin:{ROOT}/target/protoc-gen-go/usr/bin:{os.environ['PATH']}",
+    "PATH": f"{ROOT}/target/protoc-gen-go/usr/bin:{os.environ['PATH']}",
     "DATA_DIR": str(ROOT / DATA_DIR),
     "CLIENT_PORT": str(CLIENT_PORT),
     "PEER_PORT": str(PEER_PORT),

@@ -90,7 +90,14 @@ def patroni():
     yield block('kill -9 "${members[@]}"; retry test -e disconnected')
 
 
-@pytest.mark.parametrize("steps, isolation", [(clients, "tests"), (patroni, "tests/e2e/postgresql")], ids=["clients", "patroni"])
+@pytest.mark.needs("root", "etcd")
+@pytest.mark.parametrize(
+    "steps, isolation",
+    [
+        pytest.param(clients, "tests", id="clients", marks=pytest.mark.needs("go")),
+        pytest.param(patroni, "tests/e2e/postgresql", id="patroni", marks=pytest.mark.needs("target/patroni/bin/patroni")),
+    ],
+)
 def test_moves(steps, isolation):
     # The isolated shell cannot download it.
     find_etcd()

@@ -19,6 +19,8 @@ from e2e.etcd.watches import compare_watches
 from e2e.servers import Etcd, call_all
 from e2e.support import IS_COMPLETE, SEED
 
+pytestmark = [pytest.mark.ci, pytest.mark.needs("etcd")]
+
 # Further differences are usually consequences of the first ones.
 PRINTED = 5
 RANDOM_CALLS = 30_000 if IS_COMPLETE else 1500

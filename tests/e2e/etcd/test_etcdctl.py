@@ -6,7 +6,11 @@ versions are replaced first, because they belong to one cluster.
 
 import re
 
+import pytest
+
 from e2e.support import KVCTL, TIMEOUT, etcd_tool, run
+
+pytestmark = [pytest.mark.ci, pytest.mark.needs("etcd", "etcdctl")]
 
 # Arguments and standard input of each command. {lease} is the id that the last `lease grant` has printed.
 COMMANDS = [

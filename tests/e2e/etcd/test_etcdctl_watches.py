@@ -11,9 +11,13 @@ import subprocess
 import threading
 import time
 
+import pytest
+
 from clusters import Failed
 from e2e.etcd.calls import delete, get, put, txn, when
 from e2e.support import TIMEOUT, etcd_tool
+
+pytestmark = [pytest.mark.ci, pytest.mark.needs("etcd")]
 
 # Commands that the test kills at the end.
 RUNNING = contextlib.ExitStack()

@@ -6,9 +6,13 @@ Then runs its watches, mutexes and elections against three members of Nezha, and
 import signal
 import subprocess
 
+import pytest
+
 from clusters import ROOT
 from e2e.servers import Etcd
 from e2e.support import build_go, run
+
+pytestmark = pytest.mark.needs("etcd", "go")
 
 SOURCES = ROOT / "tests/e2e/etcd/go"
 # Authorities of clientv3 3.5.0 and of etcdctl 3.4, and a compressor.

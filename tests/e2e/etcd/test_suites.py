@@ -23,10 +23,14 @@ import re
 import subprocess
 import tempfile
 
+import pytest
+
 import clusters
 from clusters import ROOT
 from e2e.servers import Nezha, started
 from e2e.support import GO, GOPATH, IS_COMPLETE, KVD, MEMORY, SEED, etcd_tool, output
+
+pytestmark = pytest.mark.needs("root", "etcd", "go")
 
 HERE = pathlib.Path(__file__).resolve().parent
 TARGET = ROOT / "target/test/suites"

@@ -9,6 +9,8 @@ import pytest
 from e2e.migration.stores import ALL_KEYS, PASSWORD, QuickEtcd, call, expect_state, login, save, state
 from e2e.support import IS_COMPLETE, KVCTL, SEED, etcd_tool, output
 
+pytestmark = pytest.mark.needs("etcd", "etcdctl")
+
 
 def change_randomly(server, rng):
     """Adds leases, users and roles, and writes, deletes and compacts keys."""
@@ -80,7 +82,6 @@ def to_etcd(nezha, etcd, etcdctl):
     return revision
 
 
-@pytest.mark.drawn
 @pytest.mark.parametrize("number", range(12 if IS_COMPLETE else 2))
 def test_round_trip(start, nezha, number):
     seed = SEED + number

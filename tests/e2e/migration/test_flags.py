@@ -18,6 +18,8 @@ import clusters
 from clusters import Failed, wait_for
 from e2e.support import KVD, TIMEOUT, etcd_tool, find_etcd
 
+pytestmark = pytest.mark.needs("etcd", "etcdctl")
+
 TLS, PLAIN, BOTH, METRICS, PEER = clusters.free_ports(5)
 CERT, KEY = "users/root.pem", "users/root-key.pem"
 URLS = {
@@ -137,7 +139,6 @@ def check_refused(directory, command, code, text):
     assert files() == before, f"files in {directory}"
 
 
-@pytest.mark.drawn
 def test_flags_variables_and_files_have_the_same_effects(scratch, monkeypatch):
     etcd = find_etcd()
     monkeypatch.chdir(scratch)

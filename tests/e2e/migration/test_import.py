@@ -21,6 +21,8 @@ from clusters import wait_for
 from e2e.servers import Nezha
 from e2e.support import KVCTL, KVD, TIMEOUT, etcd_tool
 
+pytestmark = pytest.mark.needs("etcd", "etcdctl")
+
 BUMP = 1_000_000_000
 # A value of the source has this text, so that the relay recognizes the snapshot.
 MARKER = "this is the snapshot"
@@ -119,7 +121,7 @@ def paused_import(etcd, target, code=0, text="", during_copy=lambda: None):
         finish(process, code, text)
 
 
-@pytest.mark.drawn
+@pytest.mark.ci
 def test_changes(etcd, nezha):
     """Changes of the source fail the import, and the last attempt has exactly the data of the source."""
     fill(etcd, 300, "")
@@ -192,7 +194,6 @@ def test_changes(etcd, nezha):
     assert nezha.next("watch")["result"]["events"][0]["type"] == "DELETE"
 
 
-@pytest.mark.drawn
 def test_files(start, etcd):
     """A refused file changes nothing. A backup can restore each revision after an import."""
     nezha = start(SmallNezha)
@@ -240,7 +241,6 @@ def test_files(start, etcd):
     assert rows(restored) == expected
 
 
-@pytest.mark.drawn
 def test_full_lease(etcd, nezha):
     """kvctl refuses a lease with more than 128 MiB of keys before it changes the target."""
     ok(etcd, "lease/grant", ID=0xABC, TTL=3600)
@@ -254,7 +254,6 @@ def test_full_lease(etcd, nezha):
     kvctl(nezha, "import", "--source", etcd.endpoint(0))
 
 
-@pytest.mark.drawn
 def test_users(start, etcd, nezha):
     """The source needs TLS and a user. One target has no users, and one has its own root."""
     secured = start(Nezha)
@@ -286,7 +285,6 @@ def test_users(start, etcd, nezha):
             kvctl(target, "get", key, "--user", user, code=code, KVCTL_PASSWORD=password)
 
 
-@pytest.mark.drawn
 def test_faults(start, etcd):
     """An import survives the loss of its leader, a Raft snapshot and a restart of all members. Leases expire only after it."""
     nezha = start(Nezha, 3)

@@ -24,6 +24,8 @@ import clusters
 from clusters import wait_for
 from e2e.support import KVCTL, KVD, MEMORY, TIMEOUT, etcd_tool, find_etcd, run
 
+pytestmark = pytest.mark.needs("etcd", "etcdctl")
+
 EXIT_REFUSED = 13
 # Errors of calls without an effect. etcd is unhealthy for 5 s after the start of a member.
 TRANSIENT = re.compile("unhealthy cluster|no leader")
@@ -220,13 +222,11 @@ def responses(program):
         return results
 
 
-@pytest.mark.drawn
 def test_comparison(program):
     pairs = zip(responses(find_etcd()), responses(program), strict=True)
     assert [f"etcd: {etcd}, Nezha: {nezha}" for etcd, nezha in pairs if etcd != nezha] == []
 
 
-@pytest.mark.drawn
 def test_habit_replace(program):
     """Replaces a dead member through a follower, with authentication and etcdctl 3.4. Then removes the leader."""
     with started(program, 3) as cluster:
@@ -259,7 +259,6 @@ def test_habit_replace(program):
         assert follower.etcdctl("get", "kept") == "kept\n1\n"
 
 
-@pytest.mark.drawn
 def test_habit_kubeadm(program):
     """Makes the calls of `kubeadm join` and `kubeadm reset`, with TLS."""
     with started(program, 1, tls=True) as cluster:
@@ -284,7 +283,6 @@ def test_habit_kubeadm(program):
         assert refusal.get("message") == "etcdserver: re-configuration failed due to not enough started members"
 
 
-@pytest.mark.drawn
 def test_update(program):
     """The cluster works between an update and the move, and after one member or all members have moved."""
     with started(program, 3) as cluster:
@@ -305,7 +303,6 @@ def test_update(program):
                 wait_for("the new address in Raft", lambda: member.peer.removeprefix("http://") in follower.kvctl("member", "list").stdout)
 
 
-@pytest.mark.drawn
 def test_unstarted(program):
     """Unstarted members cost neither the majority nor disk space, and block no join."""
     with started(program, 1, KVD_LOG_SEGMENT_BYTES="1MiB") as cluster:
@@ -337,7 +334,6 @@ def test_unstarted(program):
         second.wait_writes()
 
 
-@pytest.mark.drawn
 @pytest.mark.parametrize("variables", [{}, {"KVD_AUTO_MEMBERSHIP": "true"}], ids=["manual", "automatic"])
 def test_promotion(program, variables):
     """A later leader promotes a new voter, but not a requested learner."""
@@ -362,7 +358,6 @@ def test_promotion(program, variables):
         follower.wait_listed(learner, learner_id)
 
 
-@pytest.mark.drawn
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
 def test_mixed(program, tls):
     """kvd does not become a member of etcd, and etcd does not disturb a cluster of kvd."""

@@ -15,6 +15,8 @@ from e2e.migration.stores import QuickEtcd, call, expect_state, put_many, save, 
 from e2e.servers import Nezha, Stream
 from e2e.support import IS_COMPLETE, TIMEOUT
 
+pytestmark = pytest.mark.needs("etcd", "etcdctl")
+
 PATH = "maintenance/snapshot"
 
 
@@ -43,7 +45,7 @@ def check_messages(nezha):
         assert (part["version"], int(part["header"]["revision"])) == ("3.5.0", nezha.known["now"])
 
 
-@pytest.mark.drawn
+@pytest.mark.ci
 def test_one_member(start, nezha):
     etcd = start(QuickEtcd)
     file = nezha.directory / "snapshot.db"
@@ -76,7 +78,6 @@ def test_one_member(start, nezha):
     wait_for("the error of a full disk", lambda: "sorting the keys needs" in str(nezha.call(PATH, {})))
 
 
-@pytest.mark.drawn
 def test_three_members(start):
     nezha = start(Nezha, 3)
     file, leader = nezha.directory / "snapshot.db", nezha.leader()

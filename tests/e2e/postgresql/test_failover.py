@@ -23,6 +23,8 @@ from e2e.postgresql.clients import Clients, query
 from e2e.postgresql.databases import NODES, PORTS, TIMES, Databases
 from e2e.support import on_failure
 
+pytestmark = pytest.mark.needs("target/patroni/bin/patroni")
+
 LOGS = ROOT / "target/test/postgresql"
 PASSWORD = "password of Patroni"
 # Time limit of each wait, in seconds.
@@ -178,7 +180,6 @@ def failover(request, tested):
         yield Failover(store, Databases(directory, store.start().endpoints(), store.admit_patroni()))
 
 
-@pytest.mark.drawn
 @pytest.mark.parametrize("name", CASES)
 def test_case(failover, name):
     print(f"outage: {failover.run(name):.1f} s")

@@ -10,12 +10,16 @@ A second cluster is upgraded with authentication on, and without TLS.
 import filecmp
 import json
 import pathlib
+import re
 import signal
 import subprocess
 
+import pytest
+
 import clusters
 from clusters import ROOT, say, wait_for
-from e2e.support import PROGRAMS, SEED, etcd_tool, run
+from e2e.faults.harness import NEEDS, harness
+from e2e.support import KVD, PROGRAMS, SEED, etcd_tool, run
 
 # Number of revisions that the clients write between two changes of the cluster.
 REVISIONS = 500
@@ -131,6 +135,8 @@ def go_back_by_import(cluster, scratch):
         back.kvctl("check", "replicas", version=cluster.release)
 
 
+@pytest.mark.ci
+@pytest.mark.needs("etcd")
 def test_a_mixed_cluster_serves_and_upgrades(scratch):
     release = build_release()
     # Both can report the same version.
@@ -164,6 +170,7 @@ def test_a_mixed_cluster_serves_and_upgrades(scratch):
                 go_back_by_import(cluster, scratch)
 
 
+@pytest.mark.ci
 def test_a_cluster_with_users_upgrades_and_closes_its_peer_ports(scratch):
     release = build_release()
     with ClusterWithUsers(release, scratch / "cluster") as cluster:
@@ -185,3 +192,14 @@ def test_a_cluster_with_users_upgrades_and_closes_its_peer_ports(scratch):
         assert not any(cluster.serves_strangers(node) for node in cluster.nodes)
         cluster.install(PROGRAMS, cluster.nodes)
         cluster.kvctl("check", "replicas")
+
+
+@NEEDS
+def test_a_cluster_upgrades_during_faults():
+    faults = "kill,pause,restart,kill-at-call,kill-at-install,burst,power-cut,partition,client-cut,loss,delay,api"
+    printed = harness("run", "--quiet", "--tls", "--kvd", KVD, "--upgrade-from", build_release() / "kvd", "--seconds=240", "--only", faults)
+    # The harness lists the version at the start, and then each different one at the end. It lists only one while this build
+    # has the version and the feature level of the release.
+    version = re.escape(run(KVD, "--version").stdout.split()[1])
+    upgraded = rf"(?m)^(kvd \S+, feature level \d+ of \d+, then )?kvd {version}, feature level (\d+) of \2$"
+    assert re.search(upgraded, printed), "the cluster has not completed the upgrade"

@@ -346,12 +346,7 @@ async fn run_round(root: &Session, user: &Session, model: &Model, rng: &mut StdR
 
 /// Runs all rounds. Errors: the first violation.
 pub fn compare_with_model(cluster: Cluster, seed: u64) -> Result<(), String> {
-    let rounds = ROUNDS
-        * if std::env::var_os("NEZHA_TEST_ALL").is_some() {
-            20
-        } else {
-            1
-        };
+    let rounds = ROUNDS * if nezha_seeds::is_complete() { 20 } else { 1 };
     scenario(cluster, async |cluster, root, _| {
         for id in LEASES {
             root.grant_lease(id).await;

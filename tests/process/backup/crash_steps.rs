@@ -87,7 +87,7 @@ impl Crash {
 
 /// Runs `scenario` to its end to count the steps, and then once for each selected step.
 fn crash_at_steps(test: &str, scenario: impl AsyncFn(&mut Crash)) {
-    let mut rng = random::rng(random::seed(test, rand::random()), 0);
+    let mut rng = random::rng(random::seed(test, 1), 0);
     let crash_at = |step| {
         let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let disk = LoopDisk::new(dir.path(), "disk", 192).unwrap();
@@ -104,7 +104,7 @@ fn crash_at_steps(test: &str, scenario: impl AsyncFn(&mut Crash)) {
         *steps.end() >= 3,
         "a durable file needs two syncs and a rename: {steps:?}"
     );
-    if std::env::var_os("NEZHA_TEST_ALL").is_none() {
+    if !nezha_seeds::is_complete() {
         let step = rng.random_range(steps);
         steps = step..=step;
     }

@@ -134,7 +134,7 @@ fn all_commands_work_with_a_bucket() {
         // A chain without a log file is not continued.
         chain.wait_revision(&first, logged);
 
-        if std::env::var_os("NEZHA_TEST_ALL").is_some() {
+        if nezha_seeds::is_complete() {
             server.kill().unwrap();
             let revision = put(node, "while the server is down").await;
             server = s3.start();

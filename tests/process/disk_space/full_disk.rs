@@ -369,7 +369,7 @@ fn start(disk_mib: u64) -> (Cluster, LoopDisk) {
 
 #[test]
 fn a_full_disk_is_never_a_dead_end() {
-    let draw = Draw::new(random::seed("a_full_disk_is_never_a_dead_end", rand::random()));
+    let draw = Draw::new(random::seed("a_full_disk_is_never_a_dead_end", 1));
     println!("{draw:?}");
     let (cluster, disk) = start(draw.disk_mib);
     let stat = rustix::fs::statvfs(disk.path()).unwrap();

@@ -5,13 +5,12 @@ use aws_lc_rs::digest::{SHA256, digest};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-/// Returns the seed of this run: `NEZHA_SEED` if set, else `default`. The default is fixed, so that CI runs
-/// are comparable.
-pub fn seed(test: &str, default: u64) -> u64 {
-    let seed = nezha_seeds::replayed_seed().unwrap_or(default);
+/// Prints and returns the seed of this run, which is `fixed` unless [`nezha_seeds::seed`] finds another.
+pub fn seed(test: &str, fixed: u64) -> u64 {
+    let seed = nezha_seeds::seed(fixed);
     println!(
         "{test}: seed {seed} (replay: NEZHA_SEED={seed} NEZHA_BIN_DIR=$PWD/target/release cargo test \
-         --workspace --test process {test})"
+         --workspace --test process -- --include-ignored {test})"
     );
     seed
 }

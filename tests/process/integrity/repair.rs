@@ -367,7 +367,7 @@ fn a_member_survives_a_flipped_bit_in_any_file() {
     let mut rng = rng(seed, 0);
     let mut cases = Vec::from_iter(KINDS.iter().flat_map(|kind| [(kind, false), (kind, true)]));
     cases.shuffle(&mut rng);
-    if std::env::var_os("NEZHA_TEST_ALL").is_none() {
+    if !nezha_seeds::is_complete() {
         cases.truncate(3);
     }
     block_on(async {

@@ -12,15 +12,7 @@ mod recorded;
 mod simulate;
 mod speed;
 
-/// Returns the first seed of a test. It is random only in `make test-all`, because an unlucky seed can miss a
-/// statistical bound or exceed the limit of a search.
+/// Returns the first seed of a test.
 fn seed() -> u64 {
-    let is_random = std::env::var_os("NEZHA_TEST_ALL").is_some();
-    nezha_seeds::replayed_seed().unwrap_or_else(|| {
-        if is_random {
-            rand::random_range(0..1 << 40)
-        } else {
-            1
-        }
-    })
+    nezha_seeds::seed(1)
 }

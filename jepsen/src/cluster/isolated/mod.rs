@@ -121,7 +121,7 @@ impl IsolatedCluster {
     pub fn new(spec: Spec) -> Result<IsolatedCluster> {
         ensure!(
             spec.kvd.is_file(),
-            "{} does not exist: run `make tools`, or set --kvd",
+            "{} does not exist: run `make test`, or set --kvd",
             spec.kvd.display()
         );
         let network = Network::new(spec.nodes, &[PEER_PORT, CLIENT_PORT])?;

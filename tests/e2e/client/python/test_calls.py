@@ -12,6 +12,8 @@ from clusters import free_ports
 from e2e.client.python.support import MIB, PATIENCE, refused
 from e2e.support import SEED
 
+pytestmark = pytest.mark.ci
+
 
 def keys(rows):
     return [row.key.decode() for row in rows]

@@ -15,8 +15,6 @@ from e2e.support import TIMEOUT
 from nezha._errors import Failure
 from nezha._schema import PUT
 
-pytestmark = pytest.mark.drawn
-
 
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP, signal.SIGTERM], ids=lambda fault: fault.name)
 def test_a_client_of_only_the_leader_survives_its_failure(start, fault):

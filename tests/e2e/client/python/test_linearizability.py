@@ -157,7 +157,7 @@ def check(start, monkeypatch, request):
     return run_and_check
 
 
-@pytest.mark.drawn
+@pytest.mark.ci
 def test_the_history_is_linearizable_while_leaders_are_killed(check):
     report = check(kills=20 if IS_COMPLETE else 3)
     print(report["counts"])
@@ -167,7 +167,6 @@ def test_the_history_is_linearizable_while_leaders_are_killed(check):
     assert report["counts"]["checked by revision"] and report["counts"]["watch events"]
 
 
-@pytest.mark.drawn
 def test_the_checker_catches_a_client_that_resends_blindly(check, monkeypatch):
     monkeypatch.setattr(Cluster, "_resolve", lambda *_: RESOLVE.response())
     report = check(kills=0)

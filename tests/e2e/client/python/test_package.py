@@ -10,6 +10,8 @@ import pytest
 from clusters import ROOT
 from e2e.support import output, run
 
+pytestmark = pytest.mark.ci
+
 PACKAGE = ROOT / "proto/python"
 TOOLS = ROOT / "target/grpc-python/bin/python"
 ROUND_TRIP = """

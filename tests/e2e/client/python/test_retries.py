@@ -10,6 +10,8 @@ from nezha._deadline import Deadline
 from nezha._errors import Failure
 from nezha._schema import BATCH_WRITE, DELETE, DELETE_RANGE, GRANT, PUT, RESOLVE
 
+pytestmark = pytest.mark.ci
+
 
 def break_streams(monkeypatch, should_break):
     """Loses each response for which `should_break` is true, together with its stream."""

@@ -10,6 +10,8 @@ from e2e.client.python.support import PATIENCE, Members, refused
 from e2e.servers import started
 from e2e.support import KVCTL, run
 
+pytestmark = pytest.mark.ci
+
 
 class SecureMembers(Members, clusters.SecureNezha):
     def tls(self, user):

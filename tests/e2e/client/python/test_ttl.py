@@ -11,6 +11,8 @@ from e2e.support import SEED
 from nezha._deadline import Deadline
 from nezha._leases import Instant, Leases
 
+pytestmark = pytest.mark.ci
+
 
 class Simulation:
     """A client's leases and clocks, and the true time at which each granted lease expires."""

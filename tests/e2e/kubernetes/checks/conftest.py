@@ -1,22 +1,19 @@
 """Runs a Kubernetes control plane on three members of Nezha or etcd, and checks what operators rely on.
 
 The tests share one control plane. Nezha runs with certificates and with authentication. Inside tests/isolate.sh, all files
-are in memory. The marker `check` of a test has these arguments:
-
-seconds     estimated duration on two idle cores, for --seconds
-mandatory   whether --seconds always selects the test
-needs       an earlier test whose objects this test uses
+are in memory.
 """
 
-import random
+import pathlib
 import tempfile
 
 import pytest
 
 from clusters import ROOT
 from e2e.kubernetes.servers import Cluster, SecureNezha, install_kubernetes, raise_priority
-from e2e.support import SEED, on_failure, report_left_out
+from e2e.support import on_failure
 
+FOLDER = pathlib.Path(__file__).parent
 # The modules of this folder, in the order in which they run.
 GROUPS = ["start", "objects", "lists", "watches", "workloads", "overrides", "expiry", "restarts", "faults", "restore"]
 LOGS = ROOT / "target/test/kubernetes"
@@ -34,29 +31,16 @@ def group_of(item):
     return item.path.stem.removeprefix("test_")
 
 
-def marked(item):
-    return item.get_closest_marker("check").kwargs
-
-
 @pytest.hookimpl(wrapper=True)
-def pytest_collection_modifyitems(config, items):
+def pytest_collection_modifyitems(items):
     """Adds the prerequisites to the selected checks, and sorts them."""
-    checks = sorted((item for item in items if item.get_closest_marker("check")), key=lambda item: GROUPS.index(group_of(item)))
-
-    def with_prerequisites(selected):
-        needed = {marked(item).get("needs") for item in selected}
-        return [item for item in checks if item in selected or item.function in needed or selected and group_of(item) == "start"]
-
+    checks = [item for item in items if item.path.parent == FOLDER]
+    checks.sort(key=lambda item: GROUPS.index(group_of(item)))
     yield
-    requested = with_prerequisites([item for item in checks if item in items])
-    selected = requested
-    if limit := config.getoption("seconds"):
-        selected = with_prerequisites([item for item in checks if marked(item).get("mandatory")])
-        for item in random.Random(SEED).sample(checks, len(checks)):
-            extended = with_prerequisites([*selected, item])
-            if sum(marked(each)["seconds"] for each in extended) <= limit:
-                selected = extended
-    report_left_out(item for item in requested if item not in selected)
+    selected = [item for item in checks if item in items]
+    earlier = [marker.kwargs["test"] for item in selected for marker in item.iter_markers("after")]
+    if selected:
+        selected = [item for item in checks if item in selected or item.function in earlier or group_of(item) == "start"]
     items[:] = [item for item in items if item not in checks] + selected
 
 

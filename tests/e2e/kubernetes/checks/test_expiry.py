@@ -2,14 +2,11 @@
 
 import time
 
-import pytest
-
 from clusters import wait_for
 from e2e.kubernetes.client import annotation, pod_template, version_of, versions
 from e2e.support import equal, expect
 
 
-@pytest.mark.check(seconds=17)
 def test_events_expire(cluster):
     """Events are deleted after their TTL of 15 s, and not before."""
     api = cluster.api
@@ -30,7 +27,6 @@ def test_events_expire(cluster):
 
 # The API server compacts the revision of `first_page` about 60 s after its start. Other checks use a part of
 # this time.
-@pytest.mark.check(seconds=35)
 def test_compaction(cluster):
     """After a compaction, an old resourceVersion fails with 410 Gone, and a new list and its watch succeed."""
     api = cluster.api

@@ -114,7 +114,6 @@ class Writers:
         expect(low <= counter <= high, f"the counter is {counter} after {low} acknowledged of {high} attempted increments")
 
 
-@pytest.mark.check(seconds=50)
 def test_kill_members(cluster):
     """Writes continue while members are killed and paused, and no acknowledged write is lost."""
     api, store = cluster.api, cluster.store
@@ -154,7 +153,7 @@ def test_kill_members(cluster):
     print(f"{len(times)} requests, {len(writers.unknown)} objects with an unknown outcome, longest outage {outage:.1f} s")
 
 
-@pytest.mark.check(seconds=7, needs=test_kill_members)
+@pytest.mark.after(test=test_kill_members)
 def test_caches_after_faults(cluster):
     """The watches have missed no event during the faults, and the watch caches equal those of a new API server."""
     api, new = cluster.apis.values()

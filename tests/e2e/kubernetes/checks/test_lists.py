@@ -5,13 +5,10 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-import pytest
-
 from e2e.kubernetes.client import MERGE, annotation, config_map, equal_versions, pod_template, version_of, versions
 from e2e.support import equal, expect
 
 
-@pytest.mark.check(seconds=16)
 def test_many_objects(cluster):
     """16 clients create 5,000 ConfigMaps, and one list returns them all."""
     api = cluster.api
@@ -23,13 +20,11 @@ def test_many_objects(cluster):
     equal_versions(found, versions({"items": created}), "listed and acknowledged objects")
 
 
-@pytest.mark.check(seconds=3)
 def test_pages_from_cache(cluster):
     """All pages of a list from the watch cache show one state while objects change."""
     check_pages(cluster.api, cluster.api.create_namespace("pages-cache") + "/configmaps", config_map)
 
 
-@pytest.mark.check(seconds=3)
 def test_pages_from_store(cluster):
     """All pages of a list from the store show one state while objects change."""
     check_pages(cluster.api, cluster.api.create_namespace("pages-store") + "/podtemplates", pod_template)
@@ -81,7 +76,6 @@ def check_pages(api, path, make):
     print(f"{len(found)} objects, {len(events)} events")
 
 
-@pytest.mark.check(seconds=4)
 def test_list_versions(cluster):
     """Lists respect an exact and a minimum resourceVersion, and reject a future one."""
     api = cluster.api

@@ -3,14 +3,11 @@
 import json
 from concurrent.futures import ThreadPoolExecutor
 
-import pytest
-
 from clusters import wait_for
 from e2e.kubernetes.client import MERGE, config_map, version_of
 from e2e.support import equal, expect
 
 
-@pytest.mark.check(seconds=1)
 def test_lifecycle(cluster):
     """A ConfigMap is created, read, updated, patched and deleted."""
     api = cluster.api
@@ -29,7 +26,6 @@ def test_lifecycle(cluster):
     expect(version_of(api.post(path, config_map("a"))) > version_of(third), "resourceVersion of the new object is not higher")
 
 
-@pytest.mark.check(seconds=1)
 def test_conflicts(cluster):
     """An update or deletion with a stale resourceVersion is a conflict and changes nothing."""
     api = cluster.api
@@ -43,7 +39,6 @@ def test_conflicts(cluster):
     equal(api.get(f"{path}/a"), new, "object")
 
 
-@pytest.mark.check(seconds=1)
 def test_secrets(cluster):
     """Secrets keep binary data, and immutable Secrets reject changes."""
     api = cluster.api
@@ -53,7 +48,6 @@ def test_secrets(cluster):
     equal(api.call("PATCH", f"{path}/a", {"data": {"x": ""}}, MERGE)[0], 422, "status of a change")
 
 
-@pytest.mark.check(seconds=10, mandatory=True)
 def test_large_objects(cluster):
     """80 objects of 1 MB are stored, changed, listed and watched.
 
@@ -86,7 +80,6 @@ def resource_definition():
     return {"metadata": {"name": "things.example.com"}, "spec": spec}
 
 
-@pytest.mark.check(seconds=4)
 def test_custom_resources(cluster):
     """Custom resources have defaults, validation and a status, and are deleted with their definition."""
     api = cluster.api
@@ -112,7 +105,6 @@ def test_custom_resources(cluster):
     equal(wait_for("the new resource", lambda: api.get(path))["items"], [], "objects after the definition was created again")
 
 
-@pytest.mark.check(seconds=2)
 def test_use_kubectl(cluster):
     """kubectl applies, reads and deletes a manifest."""
     api = cluster.api

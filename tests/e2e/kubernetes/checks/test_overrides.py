@@ -2,8 +2,6 @@
 
 import base64
 
-import pytest
-
 from e2e.kubernetes.client import config_map, equal_versions, key_of, version_of, versions
 from e2e.support import equal
 
@@ -21,7 +19,6 @@ def revisions(store, resource):
     return {key: int(pair["mod_revision"]) for key, pair in stored(store, resource).items()}
 
 
-@pytest.mark.check(seconds=5, mandatory=True)
 def test_events_in_second_cluster(cluster):
     """With --etcd-servers-overrides, Events are only in a second cluster, and ConfigMaps only in the first.
 

@@ -40,7 +40,6 @@ def state(api, **query):
     return {(kind, *key): version for kind, listing in listings.items() for key, version in versions(listing).items()}
 
 
-@pytest.mark.check(seconds=25)
 def test_second_apiserver(cluster):
     """Two API servers read each other's writes immediately, and have the same state."""
     first, second = cluster.apis.values()
@@ -63,7 +62,7 @@ def test_second_apiserver(cluster):
     wait_for("the expiry of the killed API server's address", lambda: addresses() == {ADDRESSES["a"]}, 60)
 
 
-@pytest.mark.check(seconds=7, mandatory=True, needs=test_objects.test_large_objects)
+@pytest.mark.after(test=test_objects.test_large_objects)
 def test_restart_apiserver(cluster):
     """After SIGKILL, the API server reads the same state from the store, with all ConfigMaps in one response."""
     # The controller manager adds objects to each new namespace. It has processed all earlier namespaces after
@@ -77,7 +76,6 @@ def test_restart_apiserver(cluster):
     equal_versions(state(cluster.api), before, "the states before and after the restart")
 
 
-@pytest.mark.check(seconds=20)
 def test_restart_controller_manager(cluster):
     """After SIGKILL of the controller manager, a new one acquires the lease and creates pods."""
     api = cluster.api

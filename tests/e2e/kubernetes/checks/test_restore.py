@@ -12,7 +12,6 @@ DEPLOYMENTS = "/apis/apps/v1/namespaces/restore/deployments"
 TIMEOUT = 300
 
 
-@pytest.mark.check(seconds=15, mandatory=True)
 def test_lose_all_disks(cluster):
     """All disks are lost and restored. The controllers act on the restored objects, and no process of Kubernetes restarts."""
     api, store = cluster.api, cluster.store

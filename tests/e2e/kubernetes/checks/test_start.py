@@ -1,26 +1,22 @@
 """Checks that start the cluster. If one of them fails, no further check runs."""
 
-import pytest
 
 from clusters import wait_for
 from e2e.kubernetes.client import config_map, pod_template
 from e2e.support import equal, expect
 
 
-@pytest.mark.check(seconds=2)
 def test_start_store(cluster):
     """Three members of the store start and elect a leader."""
     print(f"leader n{cluster.store.start().leader() + 1}")
 
 
-@pytest.mark.check(seconds=5)
 def test_start_apiserver(cluster):
     """The API server starts, and all its readiness checks pass."""
     lines = cluster.start_apiserver()
     expect("[+]etcd ok" in lines and not any(line.startswith("[-]") for line in lines), lines)
 
 
-@pytest.mark.check(seconds=1)
 def test_first_watches(cluster):
     """Watches report new objects, from the store and from the watch cache.
 
@@ -38,7 +34,6 @@ def test_first_watches(cluster):
     cluster.first_page = api.get("/api/v1/podtemplates", limit=1)["metadata"]
 
 
-@pytest.mark.check(seconds=3)
 def test_start_controllers(cluster):
     """The controller manager and the scheduler acquire their leases, and 5 nodes become ready."""
     cluster.start_controllers()

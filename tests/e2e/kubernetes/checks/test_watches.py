@@ -4,20 +4,16 @@ import statistics
 import time
 from concurrent.futures import ThreadPoolExecutor
 
-import pytest
-
 from clusters import short
 from e2e.kubernetes.client import annotation, config_map, pod_template, version_of
 from e2e.support import equal, expect
 
 
-@pytest.mark.check(seconds=2)
 def test_watches_from_cache(cluster):
     """3 watches on the watch cache deliver each event once and in order."""
     check_watches(cluster.api, cluster.api.create_namespace("watch-cache") + "/configmaps", config_map, 3)
 
 
-@pytest.mark.check(seconds=4)
 def test_watches_from_store(cluster):
     """30 watches on the store deliver each event once and in order."""
     check_watches(cluster.api, cluster.api.create_namespace("watch-store") + "/podtemplates", pod_template, 30)
@@ -51,7 +47,6 @@ def check_watches(api, path, make, count):
     print(f"{len(events)} events")
 
 
-@pytest.mark.check(seconds=1)
 def test_initial_events(cluster):
     """A watch can start with the existing objects, from the watch cache and from the store."""
     api = cluster.api
@@ -70,7 +65,6 @@ def test_initial_events(cluster):
         expect(not missing, f"{path}: no events for {sorted(missing)}")
 
 
-@pytest.mark.check(seconds=0, mandatory=True)
 def test_store_version(cluster):
     """The version in the Status of each member is at least 3.5.13, so that the API server sends progress requests."""
     for member, status in cluster.store.statuses().items():
@@ -78,7 +72,6 @@ def test_store_version(cluster):
         expect(version >= [3, 5, 13], f"n{member + 1} reports version {status['version']}")
 
 
-@pytest.mark.check(seconds=3, mandatory=True)
 def test_consistent_reads(cluster):
     """Lists are current and come from the watch cache, because the store responds to progress requests."""
     api = cluster.api
@@ -99,7 +92,6 @@ def test_consistent_reads(cluster):
     print(f"median {statistics.median(seconds) * 1000:.0f} ms")
 
 
-@pytest.mark.check(seconds=5)
 def test_bookmarks(cluster):
     """Bookmarks of a kind without changes advance with the writes of other kinds."""
     api = cluster.api

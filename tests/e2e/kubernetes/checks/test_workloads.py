@@ -14,7 +14,6 @@ def web_pods(api):
     return api.get("/api/v1/namespaces/work/pods", labelSelector="app=web")["items"]
 
 
-@pytest.mark.check(seconds=3)
 def test_deploy(cluster):
     """A Deployment gets 50 pods on all nodes, and a Service selects them."""
     api = cluster.api
@@ -34,7 +33,7 @@ def test_deploy(cluster):
     wait_for("the addresses of the Service", lambda: addresses() == {pod["status"]["podIP"] for pod in pods})
 
 
-@pytest.mark.check(seconds=5, needs=test_deploy)
+@pytest.mark.after(test=test_deploy)
 def test_rolling_update(cluster):
     """A rolling update replaces all pods and keeps at least 38 of 50 available."""
     api = cluster.api
@@ -53,7 +52,6 @@ def test_rolling_update(cluster):
     expect(not old & {pod["metadata"]["uid"] for pod in pods}, "an old pod still exists")
 
 
-@pytest.mark.check(seconds=3)
 def test_garbage_collection(cluster):
     """The garbage collector deletes or orphans the dependents of a deleted object, according to the policy."""
     api = cluster.api
@@ -83,7 +81,6 @@ def test_garbage_collection(cluster):
     wait_for("the garbage collection", collected)
 
 
-@pytest.mark.check(seconds=13)
 def test_delete_namespace(cluster):
     """The deletion of a namespace deletes all its objects."""
     api = cluster.api

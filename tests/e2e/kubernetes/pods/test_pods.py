@@ -3,7 +3,6 @@
 Each case has a new node, and ends with a check of the members, every acknowledged write, and the replicas.
 """
 
-import os
 import random
 import time
 
@@ -16,16 +15,16 @@ from e2e.kubernetes.pods.cases import CASES
 from e2e.kubernetes.pods.installation import Installation
 from e2e.support import SEED
 
+pytestmark = pytest.mark.needs("root", "containerd", "iptables", "target/kubernetes/bin/kubectl", "target/seaweedfs/bin/weed")
+
 PYTEST_OPTIONS = ["-p", "no:cacheprovider", "--quiet", "--capture=no", "--tb=short"]
 LOGS = ROOT / "target/test/pods"
 
 
-@pytest.mark.drawn
 @pytest.mark.parametrize("name", CASES)
 def test_case(request, name):
     if not is_isolated():
         # This test runs again, alone in the namespaces of a new node.
-        os.environ.pop("NEZHA_SHARD", None)
         assert run_isolated(["-m", "pytest", *PYTEST_OPTIONS, f"{__file__}::{request.node.name}"]) == 0
         return
     cluster, nezha = RealCluster(), None

@@ -122,13 +122,7 @@ fn a_bad_neighbour_hurts_no_other_client() {
     let seed = random::seed("a_bad_neighbour_hurts_no_other_client", 14056544091213886540);
     let cases = match std::env::var("NEZHA_NEIGHBOUR") {
         Ok(lists) => lists.split(',').flat_map(named).collect(),
-        Err(_) if std::env::var_os("NEZHA_TEST_ALL").is_some() => {
-            // `make test-all` divides the cases between its jobs.
-            let text = std::env::var("NEZHA_SHARD").unwrap_or("0/1".into());
-            let [shard, shards] =
-                <[&str; 2]>::from(text.split_once('/').unwrap()).map(|number| number.parse().unwrap());
-            all_cases().into_iter().skip(shard).step_by(shards).collect()
-        }
+        Err(_) if nezha_seeds::is_complete() => all_cases(),
         Err(_) => draw(seed),
     };
     let next = AtomicUsize::new(0);

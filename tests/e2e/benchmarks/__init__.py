@@ -1,0 +1,1 @@
+"""The benchmarks, with little data."""

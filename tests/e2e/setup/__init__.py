@@ -1,0 +1,1 @@
+"""The builds and the set-up of the tests."""
