@@ -138,10 +138,7 @@ pub struct Config {
     #[arg(long, value_name = "BYTES", default_value = "32MiB", value_parser = parse_bytes)]
     pub watch_cache_bytes: u64,
     /// How often idle watches receive a progress notification, if they ask for them
-    #[arg(
-        long = "watch-progress-notify-interval",
-        alias = "experimental-watch-progress-notify-interval"
-    )]
+    #[arg(long = "watch-progress-notify-interval")]
     #[arg(value_name = "DURATION", default_value = "5s", value_parser = parse_progress_interval)]
     pub watch_progress_interval: Duration,
     /// Log segment size; capped at 1/128 of the disk

@@ -78,33 +78,6 @@ impl LineWriter {
     }
 }
 
-/// Log targets of earlier releases, which configuration files may still name. Applied in this order.
-const RENAMED_TARGETS: [(&str, &str); 18] = [
-    // Until 0.2.0.
-    ("nezha::raft", "nezha_raft"),
-    ("nezha::server", "nezha_server"),
-    ("nezha::logging", "nezha_server::logging"),
-    ("nezha::membership", "nezha_membership"),
-    ("nezha::node_state", "nezha_server::node_state"),
-    ("nezha::space", "nezha_server::space"),
-    ("nezha::tasks", "nezha_server::tasks"),
-    ("nezha::watch", "nezha_watch"),
-    // Until 0.4.0.
-    ("nezha_server::api::backup::etcd_stream", "nezha_etcd::snapshot"),
-    ("nezha_server::api::etcd", "nezha_etcd"),
-    ("nezha_server::api::lock", "nezha_etcd::lock"),
-    ("nezha_server::membership", "nezha_membership"),
-    ("nezha_server::memory", "nezha_connection::memory"),
-    ("nezha_server::port::router", "nezha_server::router"),
-    ("nezha_server::port::peer_port", "nezha_membership::peer_port"),
-    ("nezha_server::port", "nezha_connection::port"),
-    (
-        "nezha_server::tasks::auto_membership",
-        "nezha_membership::auto_membership",
-    ),
-    ("nezha_server::watch", "nezha_watch"),
-];
-
 /// The filter of log lines, and its configured value.
 static FILTER: Mutex<Option<(reload::Handle<EnvFilter, Registry>, String)>> = Mutex::new(None);
 
@@ -112,9 +85,6 @@ static FILTER: Mutex<Option<(reload::Handle<EnvFilter, Registry>, String)>> = Mu
 /// memory.
 fn parse(level: &str) -> Result<EnvFilter, String> {
     let mut level = level.to_owned();
-    for (old, new) in RENAMED_TARGETS {
-        level = level.replace(old, new);
-    }
     // The library takes an unknown word for a target, and logs no other target unless a default level is set.
     let words = Vec::from_iter(
         level
@@ -223,18 +193,6 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::*;
-
-    #[test]
-    fn the_module_names_of_the_last_release_still_select_their_lines() {
-        let parsed = |level| parse(level).unwrap().to_string();
-        assert_eq!(parsed("nezha::raft::log=debug"), "nezha_raft::log=debug,warn");
-        assert_eq!(
-            parsed("nezha::tasks::gc=debug"),
-            "nezha_server::tasks::gc=debug,warn"
-        );
-        assert_eq!(parsed("nezha_server::watch=debug"), "nezha_watch=debug,warn");
-        assert_eq!(parsed("nezha::node=debug"), "nezha::node=debug,warn");
-    }
 
     /// Regression: the level `warning` silenced the log.
     #[test]
