@@ -12,7 +12,7 @@ use nezha_api::peer::peer_service_server::{PeerService, PeerServiceServer};
 use nezha_api::v1::WriteId;
 use nezha_api::{MESSAGE_BYTES_MAX, UNCHECKED_PEER_PATHS, peer};
 use nezha_config::Config;
-use nezha_raft::{PeerServer, addr_problem, call_stream, release};
+use nezha_raft::{PeerServer, addr_problem, call_stream};
 use nezha_store::index::feature_level;
 use tokio::sync::watch;
 use tonic::body::Body;
@@ -213,7 +213,6 @@ impl PeerService for PeerPort {
         &self,
         request: Request<peer::AnnounceStartRequest>,
     ) -> Result<Response<peer::AnnounceStartResponse>, Status> {
-        release::check_start(request.get_ref())?;
         let server = self.server()?;
         self.copies.check(server.identity(), request.get_ref()).await?;
         if request.get_ref().is_dry_run {
@@ -367,6 +366,7 @@ mod tests {
             name: "n1".to_owned(),
         };
         let identity = PeerIdentity::new(&identity, Arc::new(peers), Executor::default());
+        identity.announced_to(2, 1);
         PeerServer::new(Arc::new(identity), true)
     }
 
@@ -404,28 +404,6 @@ mod tests {
             }
         }
         assert_eq!(flood(&open, "Append", Some((2, 20))).await.1, 100_000);
-    }
-
-    #[tokio::test]
-    async fn the_start_of_an_old_release_is_refused() {
-        let port = new_port(10, DirContents::Member);
-        port.open(server());
-        let start_of_0_3 = peer::AnnounceStartRequest {
-            cluster_id: 7,
-            node_id: 3,
-            incarnation: 30,
-            peer_addr: "n3:2".into(),
-            start: 1,
-            ..Default::default()
-        };
-        let start_of_0_4 = peer::AnnounceStartRequest {
-            run_id: 99,
-            is_first_start: true,
-            ..start_of_0_3.clone()
-        };
-        let refused = port.announce_start(Request::new(start_of_0_3)).await.unwrap_err();
-        assert!(refused.message().contains("upgrade through 0.5"), "{refused}");
-        port.announce_start(Request::new(start_of_0_4)).await.unwrap();
     }
 
     async fn identify(contents: DirContents) -> Result<Response<peer::IdentifyResponse>, Status> {

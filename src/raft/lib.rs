@@ -41,7 +41,7 @@ pub use log::conflict::EXIT_CONFLICT;
 pub use log::offline_store::OfflineStore;
 pub use log::writer::EXIT_LOG_FAILED;
 pub use network::links::LinkStatus;
-pub use network::{AdvertisedAddrs, EXIT_REFUSED, PeerIdentity, PeerServer, call_stream, release};
+pub use network::{AdvertisedAddrs, EXIT_REFUSED, PeerIdentity, PeerServer, call_stream, check_release};
 pub use openraft::ServerState;
 pub use settings::RaftSettings;
 pub use snapshot::{ChunkWriter, IncomingSnapshot, SnapshotRefusal, SnapshotStep, TransferLimits};

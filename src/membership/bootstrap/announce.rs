@@ -1,9 +1,9 @@
 //! Announces each start of this member to the others, and checks that it is still allowed to run.
 //!
-//! Members reject Raft messages from a start that they have not recorded. If one of them has recorded a later
-//! start than this data directory knows about, the directory must be an older copy, and this member stops. It
-//! also stops if another process is already running as the same member. The calls themselves are in
-//! `handshake.rs`; this file schedules them.
+//! Two members exchange Raft messages only once each has recorded the start of the other. If a member has
+//! recorded a later start than this data directory knows about, the directory must be an older copy, and this
+//! member stops. It also stops if another process is already running as the same member. The calls themselves
+//! are in `handshake.rs`; this file schedules them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -6,7 +6,7 @@ use futures::stream::FuturesUnordered;
 use nezha_api::peer::peer_service_client::PeerServiceClient;
 use nezha_api::peer::{IdentifyRequest, IdentifyResponse};
 use nezha_config::Config;
-use nezha_raft::{Timing, release};
+use nezha_raft::{Timing, check_release};
 use nezha_transport::Dialer;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::transport::{Channel, Endpoint};
@@ -55,7 +55,7 @@ impl PeerCaller {
         request: &IdentifyRequest,
     ) -> Result<IdentifyResponse, Status> {
         let response = self.call(addr, |channel| identify_on(channel, request)).await?;
-        release::check_response(&response)?;
+        check_release(&response)?;
         Ok(response)
     }
 

@@ -129,7 +129,7 @@ impl Handshake {
             )));
         }
         identity
-            .check_release(other)
+            .check_member_release(other)
             .map_err(|refused| AttemptError::Retry(refused.message().to_owned()))?;
         self.compare_records(addr, &before, other)?;
         identity.set_token_ttl_ms(other.node_id, other.token_ttl_ms);

@@ -142,7 +142,7 @@ impl Connections {
                 member.name
             )));
         }
-        self.identity.check_release(&member)?;
+        self.identity.check_member_release(&member)?;
         Ok(member)
     }
 }

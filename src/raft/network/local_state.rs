@@ -57,7 +57,6 @@ impl LocalState {
         IdentifyResponse {
             node_id: self.identity.node_id,
             disk_bytes: space.total_bytes,
-            available_bytes: space.available_bytes,
             usable_bytes: Some(space.usable_bytes),
             put_bytes: Some(self.store.disk_usage().disk_budget().follower_put_bytes()),
             sync_cost_us: Some(disk.sync_cost.map_or(0, |cost| cost.as_micros().max(1) as u64)),

@@ -16,6 +16,6 @@ mod read_quorum;
 mod server;
 
 pub(crate) use client::NetworkFactory;
-pub use identity::{AdvertisedAddrs, EXIT_REFUSED, PeerIdentity, release};
+pub use identity::{AdvertisedAddrs, EXIT_REFUSED, PeerIdentity, check_release};
 pub use server::PeerServer;
 pub(crate) use server::Running;

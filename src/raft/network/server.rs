@@ -212,7 +212,7 @@ impl PeerService for PeerServer {
         let starts = identity.peers.starts(caller.node_id);
         let are_addrs =
             [&caller.peer_addr, &caller.client_addr].map(|addr| addr_problem(addr, false)) == [None, None];
-        // Anyone may call `Identify`, also a copy or an old release whose start was refused.
+        // Anyone may call `Identify`, also a copy whose start was refused.
         let is_recorded = || {
             identity
                 .recorded_addrs(caller.node_id)
@@ -463,10 +463,6 @@ impl PeerService for PeerServer {
     ) -> Result<Response<Self::InstallSnapshotStream>, Status> {
         let from = self.identity.check(request.metadata())?;
         let snapshot_receiver = &self.running()?.snapshot_receiver;
-        // The sender rejects all responses until then, and would start a new transfer after each one.
-        if !self.identity.is_announced_to(from) {
-            return Err(Status::unavailable("this member has not announced its start yet"));
-        }
         let responses = snapshot_receiver
             .accept(from, Box::pin(request.into_inner()))
             .await?;

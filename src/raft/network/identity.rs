@@ -1,8 +1,6 @@
 //! Identity checks between members. Every message names the cluster, the receiver, and the sender with its
 //! incarnation and start, and a member rejects any message that contradicts its records.
 
-pub mod release;
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -10,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use nezha_api::peer::IdentifyResponse;
 use nezha_store::Executor;
 use nezha_store::data_dir::{Identity, PeerError, Peers};
+use nezha_store::index::feature_level;
 use nezha_transport::{CLUSTER_ID_HEADER, FROM_HEADER, TO_HEADER};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -71,8 +70,6 @@ struct KnownPeers {
     advertised_addrs: BTreeMap<NodeId, AdvertisedAddrs>,
     /// Members that lost log entries after acknowledging them to this member.
     lost_log: BTreeSet<NodeId>,
-    /// Members whose last response to `Identify` came from a release that is too old.
-    too_old: BTreeSet<NodeId>,
     /// Lifetime of the tokens that each member issues, in milliseconds. Includes this member.
     token_ttls_ms: BTreeMap<NodeId, u64>,
 }
@@ -216,18 +213,12 @@ impl PeerIdentity {
         self.known_peers.lock().lost_log.contains(&id)
     }
 
-    /// Checks the release of a member of this cluster. While it is too old, [`PeerIdentity::check`] rejects
-    /// its requests. Errors: see [`release::check_response`].
-    pub fn check_release(&self, member: &IdentifyResponse) -> Result<(), Status> {
-        let Err(refused) = release::check_response(member) else {
-            self.known_peers.lock().too_old.remove(&member.node_id);
-            return Ok(());
-        };
-        let is_first_refusal = self.known_peers.lock().too_old.insert(member.node_id);
-        if is_first_refusal {
-            tracing::error!(reason = refused.message(), "refusing a member of an old release");
-        }
-        Err(refused)
+    /// Like [`check_release`], for a member of this cluster. This start then counts as not announced to a
+    /// refused member, so [`PeerIdentity::check`] rejects its requests.
+    pub fn check_member_release(&self, member: &IdentifyResponse) -> Result<(), Status> {
+        check_release(member).inspect_err(|_| {
+            self.known_peers.lock().announced.remove(&member.node_id);
+        })
     }
 
     fn insert(&self, metadata: &mut MetadataMap, to: NodeId) {
@@ -259,13 +250,10 @@ impl PeerIdentity {
     /// The port has already rejected requests for another member or cluster
     /// (`server/router/addressee.rs`).
     ///
-    /// Errors: FAILED_PRECONDITION with the difference, or if the release of the sender is too old;
-    /// UNAVAILABLE if the sender has not announced its start yet.
+    /// Errors: FAILED_PRECONDITION with the difference; UNAVAILABLE until both members have announced their
+    /// starts to each other.
     pub fn check(&self, metadata: &MetadataMap) -> Result<NodeId, Status> {
         let from = number(metadata, FROM_HEADER)?;
-        if self.known_peers.lock().too_old.contains(&from) {
-            return Err(release::too_old(&format!("member {from}")));
-        }
         self.check_sender(from, metadata).map_err(|refused| {
             let mut status = refusal(&refused);
             // A superseded sender compares the records itself, because this member may be the copy.
@@ -276,6 +264,14 @@ impl PeerIdentity {
             }
             status
         })?;
+        // The sender would reject the response. This also keeps out a release that is too old, to which this
+        // member never announces its start.
+        if !self.is_announced_to(from) {
+            return Err(Status::unavailable(format!(
+                "member {} has not announced its start to member {from} yet",
+                self.node_id
+            )));
+        }
         Ok(from)
     }
 
@@ -312,6 +308,22 @@ impl PeerIdentity {
         );
         self.executor.exit(EXIT_REFUSED);
     }
+}
+
+/// Checks the release of the node that sent `response`. As in etcd, a cluster mixes only neighbouring
+/// releases. A refusal never stops this member, because one outdated learner could otherwise take down a
+/// healthy cluster.
+///
+/// Errors: FAILED_PRECONDITION if the node lacks [`feature_level::OLDEST_PEER`].
+pub fn check_release(response: &IdentifyResponse) -> Result<(), Status> {
+    if response.feature_level < feature_level::OLDEST_PEER {
+        return Err(Status::failed_precondition(format!(
+            "{} runs Nezha 0.4 or older, which cannot share a cluster with releases after 0.5. Next: \
+             upgrade through 0.5, on all members; see docs/operating/upgrades.md",
+            response.name
+        )));
+    }
+    Ok(())
 }
 
 fn refusal(refused: &PeerError) -> Status {
@@ -362,15 +374,24 @@ mod tests {
         follower.peers.record_start(2, 5, 0, 1, "").unwrap();
         let mut request = MetadataMap::new();
         member(7, 2).sign(&mut request, 1);
-        // The highest levels of 0.2, 0.4 and 0.5.
-        for (feature_level, is_accepted) in [(3, false), (6, false), (7, true)] {
-            let leader = IdentifyResponse {
-                node_id: 2,
-                feature_level,
-                ..IdentifyResponse::default()
-            };
-            assert_eq!(follower.check_release(&leader).is_ok(), is_accepted);
-            assert_eq!(follower.check(&request).is_ok(), is_accepted);
+        let leader = |feature_level| IdentifyResponse {
+            node_id: 2,
+            feature_level,
+            ..IdentifyResponse::default()
+        };
+        assert!(follower.check(&request).is_err(), "its release is unknown");
+        // The highest levels of 0.2 and 0.4.
+        for level in [3, 6] {
+            let refused = follower.check_member_release(&leader(level)).unwrap_err();
+            assert!(refused.message().contains("upgrade through 0.5"), "{refused}");
+            assert!(follower.check(&request).is_err());
         }
+
+        follower.check_member_release(&leader(7)).unwrap();
+        follower.announced_to(2, 1);
+        follower.check(&request).unwrap();
+
+        follower.check_member_release(&leader(6)).unwrap_err();
+        assert!(follower.check(&request).is_err(), "it was downgraded");
     }
 }
