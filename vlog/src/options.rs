@@ -36,7 +36,7 @@ pub struct Options {
     /// always goes through the page cache.
     pub uncached_group_bytes: u64,
     /// How many groups the writer must sample before it decides whether to write zeros ahead of the next
-    /// ones: see [`crate::Log::allow_preparation`]. Default 16.
+    /// ones, which makes a [prepared segment](crate::format). Default 16.
     pub preparation_sample_groups: u64,
     /// Cache size for the offset tables of sealed segments, in bytes. Default 32 MiB, at most 4 GiB.
     pub table_bytes: u64,

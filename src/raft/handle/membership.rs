@@ -3,14 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use nezha_api::log::RaiseFeatureLevel;
-use nezha_api::log::request::Request;
-use nezha_store::index::feature_level;
-use nezha_store::{StoreReader, command};
+use nezha_store::StoreReader;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::Precondition;
 use openraft::{ChangeMembers, ServerState};
 
+use super::level_floor::LevelFloor;
 use super::status::{MemberInfo, RaftMonitor, RaftStatus};
 use crate::network::NetworkFactory;
 use crate::state_machine::{Raft, was_removed};
@@ -23,15 +21,17 @@ pub struct RaftMembership {
     pub(super) raft: Raft,
     pub(super) store: Arc<StoreReader>,
     pub(super) network: NetworkFactory,
+    floor: Arc<LevelFloor>,
 }
 
 impl RaftMembership {
-    pub(super) fn new(monitor: &Arc<RaftMonitor>) -> Self {
+    pub(super) fn new(monitor: &Arc<RaftMonitor>, floor: Arc<LevelFloor>) -> Self {
         Self {
             monitor: monitor.clone(),
             raft: monitor.raft.clone(),
             store: monitor.store.clone(),
             network: monitor.network.clone(),
+            floor,
         }
     }
 
@@ -54,31 +54,12 @@ impl RaftMembership {
         members: BTreeMap<NodeId, MemberAddrs>,
         level: u32,
     ) -> Result<(), AdminError> {
+        self.floor.set_initial_level(level);
         let initialized = self.raft.initialize(members).await;
         initialized.map_err(|error| AdminError::Refused {
             reason: error.to_string(),
             lag: None,
-        })?;
-        // At once, so that the first key of tokens is private. If another member wins the first election, it
-        // raises the level a second later, as after an upgrade.
-        let raft = self.raft.clone();
-        let raise = async move {
-            // openraft refuses writes until a majority has confirmed the leader, as with its first entry.
-            let _ = raft
-                .wait(None)
-                .applied_index_at_least(Some(1), "first leader")
-                .await;
-            let request = Request::RaiseFeatureLevel(RaiseFeatureLevel {
-                level,
-                membership_index: 0,
-            });
-            // Without the time that precedes other writes: the history starts with the first one.
-            let _ = raft.client_write_ff(command::request(request), None).await;
-        };
-        if level > feature_level::FIRST {
-            tokio::spawn(raise);
-        }
-        Ok(())
+        })
     }
 
     /// Adds a learner, which starts to catch up immediately.

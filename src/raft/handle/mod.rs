@@ -3,6 +3,7 @@
 mod health;
 pub mod leadership;
 mod learner_promotion;
+mod level_floor;
 pub mod log_usage;
 mod majority_check;
 pub mod membership;

@@ -8,8 +8,8 @@ use crate::types::TypeConfig;
 use crate::types::errors::ReadError;
 
 impl RaftReader {
-    /// Waits until the entries that were committed before a restart are applied. Local reads must wait for
-    /// this.
+    /// Waits until the entries that were committed before a restart are applied, and a leader has raised
+    /// the feature level of old data. Local reads must wait for this.
     ///
     /// openraft's own method for this waits for the commit index to reach the *current* end of the log, which
     /// may never happen while clients write. This method fixes its goal when it is called.
@@ -25,7 +25,8 @@ impl RaftReader {
         let commit_index = committed.map_err(stopped)?.cluster_committed.map(|id| id.index);
 
         let applied = wait.applied_index_at_least(commit_index, "the old log is applied");
-        applied.await.map(drop).map_err(stopped)
+        applied.await.map_err(stopped)?;
+        self.wait_level_floor().await
     }
 }
 

@@ -13,6 +13,7 @@ use openraft::errors::RaftError;
 use parking_lot::Mutex;
 
 use super::leadership::LeaderTransfer;
+use super::level_floor::LevelFloor;
 use super::log_usage::LogRetention;
 use super::membership::RaftMembership;
 use super::peers::PeerQueries;
@@ -130,6 +131,8 @@ impl RaftHandle {
             // From now on, the peer service handles the Raft messages of the other members.
             peers.attach(running).map_err(StartError::Twice)?;
 
+            let floor = Arc::new(LevelFloor::new(raft.clone(), recent_writes.clone()));
+            tokio::spawn(floor.clone().run(settings.timing));
             let clock = Arc::new(LogClock::new(settings));
             let snapshot_pins = store.snapshot_pins().clone();
             let log_retention = LogRetention::new(
@@ -140,9 +143,15 @@ impl RaftHandle {
                 catch_up_limiter,
             );
             Ok(Self {
-                reader: Arc::new(RaftReader::new(&monitor, reads)),
-                writer: Arc::new(RaftWriter::new(&monitor, recent_writes, fences, clock)),
-                membership: Arc::new(RaftMembership::new(&monitor)),
+                reader: Arc::new(RaftReader::new(&monitor, reads, floor.clone())),
+                writer: Arc::new(RaftWriter::new(
+                    &monitor,
+                    recent_writes,
+                    fences,
+                    clock,
+                    floor.clone(),
+                )),
+                membership: Arc::new(RaftMembership::new(&monitor, floor)),
                 leader_transfer: Arc::new(LeaderTransfer::new(&monitor)),
                 log_retention: Arc::new(log_retention),
                 peer_queries: Arc::new(PeerQueries::new(&monitor, store.disk_usage().clone())),

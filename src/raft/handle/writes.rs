@@ -18,6 +18,7 @@ use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
 use tokio::sync::oneshot;
 
+use super::level_floor::LevelFloor;
 use super::status::RaftMonitor;
 use crate::clock::{LogClock, Stamp};
 use crate::network::NetworkFactory;
@@ -36,6 +37,7 @@ pub struct RaftWriter {
     recent_writes: Arc<RecentWrites>,
     fences: Arc<Fences>,
     clock: Arc<LogClock>,
+    floor: Arc<LevelFloor>,
 }
 
 impl RaftWriter {
@@ -44,6 +46,7 @@ impl RaftWriter {
         recent_writes: Arc<RecentWrites>,
         fences: Arc<Fences>,
         clock: Arc<LogClock>,
+        floor: Arc<LevelFloor>,
     ) -> Self {
         Self {
             raft: monitor.raft.clone(),
@@ -52,6 +55,7 @@ impl RaftWriter {
             recent_writes,
             fences,
             clock,
+            floor,
         }
     }
 
@@ -59,16 +63,16 @@ impl RaftWriter {
     /// write is applied on this member, or has failed. It runs on a task of Raft, so it must not block.
     ///
     /// Returns when the proposal is in Raft's queue. Proposals of one caller keep their order. The caller
-    /// must limit the bytes in flight. A command above the feature level of the cluster is refused without a
-    /// log entry.
+    /// must limit the bytes in flight. A leader first waits for [`feature_level::OLDEST_PEER`]. A command
+    /// above the feature level of the cluster is refused without a log entry.
     pub async fn propose(
         &self,
         mut command: Command,
         id: Option<WriteId>,
         done: impl FnOnce(Result<ApplyResult, WriteError>) + Send + 'static,
     ) {
-        // A new leader may not have applied the feature level that the caller has seen.
-        if id.is_some() && self.after_index().is_none() {
+        // Boxed, so that the future of other writes stays small.
+        if !self.floor.is_reached() && !Box::pin(self.wait_level_floor()).await {
             return done(Err(WriteError::NotLeader { leader: None }));
         }
         let needed = command::needed_level(&command);
@@ -86,7 +90,8 @@ impl RaftWriter {
             // Boxed, so that the future of other writes stays small.
             Box::pin(self.clock.propose(&self.raft, &self.store)).await;
         }
-        let needs_stamp = self.feature_level() >= feature_level::V0_6 && *self.clock.queued.lock() != stamp;
+        let has_stamps = self.recent_writes.feature_level() >= feature_level::V0_6;
+        let needs_stamp = has_stamps && *self.clock.queued.lock() != stamp;
         if needs_stamp {
             command = command::stamp(command, stamp.clock_ms);
         }
@@ -125,15 +130,17 @@ impl RaftWriter {
         rx.await.unwrap_or_else(|_| Err(raft_stopped()))
     }
 
-    /// Returns the feature level that this member has applied. It is committed and never decreases, so a
-    /// command that needs it stays valid whatever happens to the leadership.
-    pub fn feature_level(&self) -> u32 {
-        self.recent_writes.feature_level()
+    /// Waits for the lowest feature level at which a leader writes. Returns false if this member does not
+    /// lead, or cannot commit the raise in time.
+    async fn wait_level_floor(&self) -> bool {
+        let limit = self.network.timing.attempt_timeout();
+        let _ = tokio::time::timeout(limit, self.floor.wait_as_leader()).await;
+        self.floor.is_reached()
     }
 
     /// Returns a committed log index, which precedes all writes that are sent from now on.
-    /// [`RaftWriter::resolve`] needs it. `None` if the feature level of the cluster has no ids yet.
-    pub fn after_index(&self) -> Option<u64> {
+    /// [`RaftWriter::resolve`] needs it.
+    pub fn after_index(&self) -> u64 {
         self.recent_writes.applied_index()
     }
 

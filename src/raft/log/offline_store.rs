@@ -5,9 +5,9 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use nezha_api::log::AuthChange;
 use nezha_api::log::auth_change::Change;
 use nezha_api::log::request::Request;
+use nezha_api::log::{AuthChange, RaiseFeatureLevel};
 use nezha_store::data_dir::{DataDir, io_error};
 use nezha_store::index::{RocksEngine, RocksOptions, feature_level};
 use nezha_store::system::auth::{Caller, token_key};
@@ -152,12 +152,21 @@ impl OfflineStore {
         keeps_revision: bool,
     ) -> Result<u64, StoreError> {
         self.replay(Vec::new(), u64::MAX)?;
+        let log = self.store.log().clone();
+        let last = log.last_log_id();
+        let first = last.map_or(0, |last| last.index + 1);
+        let state = self.store.reader().index().state();
         let mut requests = Vec::new();
+        // Like a leader, this writes nothing at a lower level.
+        if state.feature_level < feature_level::OLDEST_PEER {
+            requests.push(Request::RaiseFeatureLevel(RaiseFeatureLevel {
+                level: feature_level::OLDEST_PEER,
+                membership_index: first,
+            }));
+        }
         if self.store.reader().system().auth().is_enabled() {
-            let state = self.store.reader().index().state();
             let former = state.max_node_id.saturating_sub(voters.len() as u64);
-            let key = token_key::generate((state.feature_level >= feature_level::V0_3).then_some(former));
-            let change = Some(Change::ReplaceTokenKey(key));
+            let change = Some(Change::ReplaceTokenKey(token_key::generate(former)));
             requests.push(Request::Auth(AuthChange { change }));
         }
         if !keeps_revision && !planted!("restore-keeps-revision") {
@@ -167,15 +176,12 @@ impl OfflineStore {
             requests.push(Request::ClockMs(clock_ms));
             requests.push(Request::ForceRevision(raised_revision(revision, clock_ms)));
         }
-        let log = self.store.log().clone();
-        let last = log.last_log_id();
         let term = log
             .vote()
             .map(|vote| vote.term)
             .max(last.map(|last| last.term))
             .unwrap_or(0)
             + 1;
-        let first = last.map_or(0, |last| last.index + 1);
         let membership = Membership::new(vec![voters.keys().copied().collect()], voters);
         let membership = encode_membership(&membership.expect("each voter has a node"));
         let entry = |index, payload| Entry {

@@ -204,9 +204,6 @@ pub(super) fn was_removed(store: &StoreReader, id: NodeId) -> io::Result<bool> {
 
 /// Lets the log use the formats that all members support at the feature level `level`.
 fn allow_log_formats(store: &Store, level: u32) {
-    if level >= feature_level::PREPARED_SEGMENTS {
-        store.log().allow_preparation();
-    }
     if level >= feature_level::V0_6 {
         store.log().allow_durable_marks();
     }

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use nezha_api::log::WriteTag;
 use nezha_api::v1::WriteId;
-use nezha_store::index::{AppliedState, feature_level};
+use nezha_store::index::AppliedState;
 use nezha_store::txn::{CommandResult, DetachedResult};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -152,9 +152,9 @@ impl RecentWrites {
         self.feature_level.load(Ordering::Relaxed)
     }
 
-    /// Returns an applied log index; `None` if writes cannot have ids yet. Takes no lock.
-    pub fn applied_index(&self) -> Option<u64> {
-        (self.feature_level() >= feature_level::WRITE_IDS).then(|| self.applied_index.load(Ordering::Relaxed))
+    /// Returns an applied log index. Takes no lock.
+    pub fn applied_index(&self) -> u64 {
+        self.applied_index.load(Ordering::Relaxed)
     }
 
     /// Waits until an entry of a later leader than that of `id` is applied. The log then has all entries of

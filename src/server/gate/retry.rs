@@ -64,12 +64,12 @@ impl Outcomes {
     }
 
     /// Gives the next attempt of a write an id for `leader`, unless its client has sent one. Returns `None`
-    /// if this member will not resolve the outcome: the cluster has no ids yet, or another member does it.
+    /// if the call is forwarded, because the member that has sent it resolves the outcome.
     pub(crate) fn start(&self, call: &mut CallContext, leader: &LeaderInfo) -> Option<SentWrite> {
-        let after = self
-            .raft
-            .after_index()
-            .filter(|_| call.origin != Origin::Member)?;
+        if call.origin == Origin::Member {
+            return None;
+        }
+        let after = self.raft.after_index();
         if call.write_id.is_none_or(|id| id.member != 0) {
             call.write_id = Some(WriteId {
                 client: self.first_client.wrapping_add(call.account.id.number),
@@ -86,7 +86,7 @@ impl Outcomes {
     }
 
     /// See [`RaftWriter::after_index`].
-    pub(crate) fn after_index(&self) -> Option<u64> {
+    pub(crate) fn after_index(&self) -> u64 {
         self.raft.after_index()
     }
 

@@ -8,7 +8,6 @@ use nezha_api::log::auth_change::Change;
 use nezha_api::log::request::Request;
 use nezha_api::log::{AuthChange, TokenKey};
 use nezha_raft::{NodeId, RaftHandle, RaftMonitor, RaftWriter};
-use nezha_store::index::feature_level;
 use nezha_store::system::auth::token_key;
 use nezha_store::{StoreReader, command};
 use tokio::sync::Mutex;
@@ -42,11 +41,10 @@ impl TokenKeys {
         }
     }
 
-    /// Returns a new key. It is private if the feature level of the cluster allows this.
+    /// Returns a new key.
     pub(crate) fn generate(&self) -> TokenKey {
-        let is_private = self.store.index().state().feature_level >= feature_level::V0_3;
         // During a change of the members, 0 causes one more rotation at most.
-        token_key::generate(is_private.then(|| self.former_members().unwrap_or(0)))
+        token_key::generate(self.former_members().unwrap_or(0))
     }
 
     /// Returns the number of members that were ever removed; `None` until the last change of the members is
@@ -69,9 +67,8 @@ impl TokenKeys {
             return;
         };
         let is_exposed = |former| !old.is_private || old.former_members != former;
-        let new = self.generate();
-        if new.is_private && self.former_members().is_some_and(is_exposed) {
-            let change = Some(Change::ReplaceTokenKey(new));
+        if self.former_members().is_some_and(is_exposed) {
+            let change = Some(Change::ReplaceTokenKey(self.generate()));
             let command = command::request(Request::Auth(AuthChange { change }));
             if let Ok(Ok(_)) = self.raft_writer.write(command).await {
                 tracing::info!("replaced the key that signs tokens; clients log in again");

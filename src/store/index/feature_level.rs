@@ -1,5 +1,5 @@
 //! Feature levels, which keep a cluster from writing log entries that some member could not apply.
-//! `tasks/upgrade.rs` raises a cluster's level.
+//! A leader raises its cluster to [`OLDEST_PEER`] before it serves, and `tasks/upgrade.rs` raises it further.
 //!
 //! All replicas must apply an entry in the same way. Any new request, any new field in a request or the
 //! header, and any change to their effect therefore needs a level that no release has yet. Return that level
@@ -8,8 +8,8 @@
 //! All changes in one version share one new level, so increment `LEVEL_MAX` only if it is still the level of
 //! the last release in `docs/operating/upgrades.md`. The `upgrade` job checks this.
 //!
-//! Old levels must stay even when their releases can no longer be peers, because a data directory or a backup
-//! keeps its level until the leader raises it.
+//! No leader writes below [`OLDEST_PEER`]. Lower levels must still be applied, because data directories and
+//! backups contain their entries.
 
 use std::sync::LazyLock;
 
@@ -24,16 +24,15 @@ pub const FIRST: u32 = 3;
 pub const V0_3: u32 = 4;
 /// Commands may have a `WriteTag`, and all members can resolve the outcome of a write.
 pub const WRITE_IDS: u32 = 5;
-/// Members may prepare their log segments, which version 0.3 cannot open.
-pub const PREPARED_SEGMENTS: u32 = 6;
 /// Value records may be compressed.
 pub const COMPRESSION: u32 = 7;
 /// Level of all changes in version 0.6, which docs/operating/upgrades.md lists.
 pub const V0_6: u32 = 8;
 /// Highest level that this build can apply.
 const LEVEL_MAX: u32 = V0_6;
-/// Highest level of 0.5, the oldest release that may share a cluster with this build.
-const OLDEST_PEER: u32 = COMPRESSION;
+/// Highest level of 0.5, the oldest release that may share a cluster with this build. Peers that lack it are
+/// refused, so a leader raises older data to this level without asking them.
+pub const OLDEST_PEER: u32 = COMPRESSION;
 
 /// Data needs a newer build.
 #[derive(Debug, thiserror::Error)]
@@ -49,16 +48,7 @@ pub struct UnsupportedLevel {
 
 /// Returns the highest level that this build supports.
 pub fn supported() -> u32 {
-    if lacks_write_ids() {
-        return V0_3;
-    }
     LEVEL_MAX + u32::from(has_next_level())
-}
-
-/// Returns the level that another member must support to share a cluster with this build.
-pub fn required_of_peers() -> u32 {
-    // Test builds that lack a level accept each other.
-    OLDEST_PEER.min(supported())
 }
 
 /// Checks that this build supports the level that `what` needs.
@@ -109,11 +99,5 @@ fn token_key(request: &Request) -> Option<&TokenKey> {
 /// feature `testing`.
 fn has_next_level() -> bool {
     static IS_SET: LazyLock<bool> = LazyLock::new(|| std::env::var_os("NEZHA_NEXT_FEATURE_LEVEL").is_some());
-    cfg!(feature = "testing") && *IS_SET
-}
-
-/// Whether this is a test build that lacks [`WRITE_IDS`]. Needs the feature `testing`.
-fn lacks_write_ids() -> bool {
-    static IS_SET: LazyLock<bool> = LazyLock::new(|| std::env::var_os("NEZHA_WITHOUT_WRITE_IDS").is_some());
     cfg!(feature = "testing") && *IS_SET
 }

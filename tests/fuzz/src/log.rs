@@ -89,7 +89,6 @@ fn open(fs: &CrashFs) -> Result<(Log, Writer), Error> {
         .with_segment_bytes(SEGMENT_BYTES as u64)
         .with_preparation_sample_groups(1);
     let (log, writer, _) = Log::open(Arc::new(fs.clone()), Path::new(DIR), options)?;
-    log.allow_preparation();
     Ok((log, writer))
 }
 

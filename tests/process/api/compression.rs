@@ -1,5 +1,5 @@
 //! Goal: every way to write a value compresses it, no client can tell, and `--compression` may change at any
-//! restart. Nothing is compressed while a member could not read it.
+//! restart.
 //! Method: the tests write compressible values, read them back, and compare the two sizes in the status.
 
 use bytes::Bytes;
@@ -11,7 +11,6 @@ use nezha_api::etcd::watch_request::RequestUnion;
 use nezha_api::etcd::{Compare, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest, WatchRequest};
 use nezha_api::v1::pipeline_service_client::PipelineServiceClient;
 use nezha_api::v1::{self, PipelineRequest, ScanRequest, pipeline_request};
-use nezha_jepsen::cluster::programs::planted_kvd;
 use nezha_jepsen::cluster::{Cluster, Node, block_on};
 use tokio_stream::StreamExt;
 
@@ -172,20 +171,4 @@ fn the_codec_may_change_at_any_restart() {
     }
     let (code, report) = cluster.nodes[0].check();
     assert_eq!(code, 0, "{report}");
-}
-
-#[test]
-fn nothing_is_compressed_below_the_feature_level() {
-    let mut cluster = Cluster::new(1).steady();
-    cluster.nodes[0].program = planted_kvd();
-    cluster.nodes[0].env = vec![("NEZHA_WITHOUT_WRITE_IDS".into(), "1".into())];
-    let cluster = cluster.start_and_serve();
-    block_on(async {
-        cluster.nodes[0]
-            .conn()
-            .put("key", text("v", SIZES[0]))
-            .await
-            .unwrap();
-        assert_eq!(saved_bytes(&cluster.nodes[0]).await, 0);
-    });
 }

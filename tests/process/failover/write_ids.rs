@@ -15,7 +15,6 @@ use nezha_api::v1::{
     BatchOperation, BatchWriteRequest, BatchWriteResponse, DeleteRangeRequest, DeleteRangeResponse,
     DeleteRequest, PrepareRequest, PrepareResponse, PutRequest, PutResponse, ResolveRequest, WriteId,
 };
-use nezha_jepsen::cluster::programs::planted_kvd;
 use nezha_jepsen::cluster::trace::Tracer;
 use nezha_jepsen::cluster::{
     CALL_PATIENCE, Cluster, SERVING_PATIENCE, assert_refused, block_on, eventually, retry,
@@ -42,15 +41,15 @@ async fn prepare(channel: Channel) -> PrepareResponse {
     retry("a log index", call).await.into_inner()
 }
 
-/// Waits until all members have a feature level with ids. A new cluster reaches its highest level in the same
-/// step.
+/// Waits until all members know a leader for new ids, and have applied the highest feature level.
 pub async fn wait_for_ids(cluster: &Cluster) {
-    for node in cluster.started_nodes() {
-        eventually("a feature level with ids", SERVING_PATIENCE, || async {
-            prepare(node.conn().channel())
-                .await
-                .log_index
-                .ok_or("no log index".to_owned())
+    for i in cluster.started() {
+        prepare(cluster.nodes[i].conn().channel()).await;
+        eventually("the highest feature level", SERVING_PATIENCE, || async {
+            let status = cluster.status(i).await;
+            (status.feature_level == status.feature_level_max)
+                .then_some(())
+                .ok_or(format!("node {i} has {}", status.feature_level))
         })
         .await;
     }
@@ -340,30 +339,5 @@ fn another_user_cannot_read_a_response() {
                 .contains("another user")
         );
         assert_eq!(resolve(alice, write).await.unwrap(), Some(revision));
-    });
-}
-
-#[test]
-fn a_write_is_not_repeated_below_the_feature_level() {
-    let mut cluster = Cluster::new(3).steady();
-    // Like a cluster with old data whose level has not been raised yet.
-    for node in &mut cluster.nodes {
-        node.program = planted_kvd();
-        node.env = vec![("NEZHA_WITHOUT_WRITE_IDS".into(), "1".into())];
-    }
-    let mut cluster = cluster.start_and_serve();
-    block_on(async {
-        let leader = cluster.leader().await;
-        let conn = cluster.nodes[usize::from(leader == 0)].conn();
-        conn.put_surely("other", "value").await;
-        assert_eq!(prepare(conn.channel()).await.log_index, None);
-        cluster.nodes[leader].process().signal(Signal::STOP);
-        let kill = async {
-            tokio::time::sleep(Duration::from_secs(2)).await;
-            cluster.nodes[leader].kill();
-        };
-        let (unknown, ()) = tokio::join!(conn.put(KEY, "value"), kill);
-        assert_refused(unknown, Code::DeadlineExceeded, "OUTCOME_UNKNOWN");
-        assert!(!retry("a read", || conn.get(KEY)).await.found);
     });
 }

@@ -32,7 +32,6 @@ pub(crate) struct LogInner {
     /// Notified when the writer may have to write a group, and when the log is closed.
     writer_wakeup: Condvar,
     durable_seq: AtomicU64,
-    is_preparation_allowed: AtomicBool,
     are_marks_allowed: AtomicBool,
     /// Length at which the writer seals a segment; at most [`Options::segment_bytes`].
     segment_bytes: AtomicU64,
@@ -47,7 +46,6 @@ impl LogInner {
             state: Mutex::new(state),
             writer_wakeup: Condvar::new(),
             durable_seq: AtomicU64::new(0),
-            is_preparation_allowed: AtomicBool::new(false),
             segment_bytes: AtomicU64::new(options.segment_bytes),
             files,
             options,
@@ -92,14 +90,6 @@ impl LogInner {
 
     pub(crate) fn segment_bytes(&self) -> u64 {
         self.segment_bytes.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn allow_preparation(&self) {
-        self.is_preparation_allowed.store(true, Ordering::Relaxed);
-    }
-
-    pub(crate) fn is_preparation_allowed(&self) -> bool {
-        self.is_preparation_allowed.load(Ordering::Relaxed)
     }
 
     /// Returns whether this call has allowed them.

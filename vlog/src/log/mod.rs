@@ -133,12 +133,6 @@ impl Log {
         self.shared.segment_bytes()
     }
 
-    /// Allows the writer to write zeros ahead of small groups, which makes their syncs faster. This is opt-in
-    /// because such a *prepared* segment has a [format version](crate::format) that Nezha 0.3 cannot open.
-    pub fn allow_preparation(&self) {
-        self.shared.allow_preparation();
-    }
-
     /// Gives the log a [durable mark](crate::format) from now on, in a new segment unless the active one is
     /// empty. This is opt-in because Nezha 0.5 cannot open such a segment.
     pub fn allow_durable_marks(&self) {

@@ -93,7 +93,7 @@ impl Preparation {
             return Ok(());
         };
         // A copy-on-write file system allocates new blocks for an overwrite too, so zeros would gain nothing.
-        if !log.is_preparation_allowed() || file.is_copy_on_write() {
+        if file.is_copy_on_write() {
             return Ok(());
         }
         if !self.has_written_version && !planted!("zeros-without-version") {

@@ -54,7 +54,6 @@ impl Subject {
     fn new(interval: Duration) -> Subject {
         let fs = CrashFs::new();
         let (log, mut writer, _) = open(&fs, interval).unwrap();
-        log.allow_preparation();
         log.allow_durable_marks();
         writer.step().unwrap();
         Subject { fs, log, writer }

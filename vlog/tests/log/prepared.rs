@@ -32,16 +32,10 @@ struct Subject {
 }
 
 impl Subject {
-    fn without_preparation() -> Subject {
+    fn new() -> Subject {
         let fs = CrashFs::new();
         let (log, writer, _) = Log::open(Arc::new(fs.clone()), Path::new(DIR), Options::default()).unwrap();
         Subject { fs, log, writer }
-    }
-
-    fn new() -> Subject {
-        let subject = Subject::without_preparation();
-        subject.log.allow_preparation();
-        subject
     }
 
     fn prepared() -> Subject {
@@ -105,13 +99,12 @@ fn few_small_groups_extend_the_file() {
 }
 
 #[test]
-fn a_segment_keeps_the_old_format_without_permission_or_with_long_values() {
-    for (mut subject, value_len) in [(Subject::without_preparation(), 256), (Subject::new(), 16 << 10)] {
-        subject.put_many(100, value_len);
-        let bytes = subject.bytes();
-        assert_eq!(bytes.len(), subject.end());
-        assert_eq!(SegmentHeader::decode_version(&bytes), Ok(BASE_VERSION));
-    }
+fn a_segment_with_large_values_is_not_prepared() {
+    let mut subject = Subject::new();
+    subject.put_many(100, 16 << 10);
+    let bytes = subject.bytes();
+    assert_eq!(bytes.len(), subject.end());
+    assert_eq!(SegmentHeader::decode_version(&bytes), Ok(BASE_VERSION));
 }
 
 /// Otherwise release 0.4 would report a compressed value as corruption, instead of refusing a newer format.

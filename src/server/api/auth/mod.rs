@@ -8,7 +8,7 @@ use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::*;
 use nezha_api::log::auth_change::Change;
 use nezha_api::log::request::Request;
-use nezha_api::log::{AuthChange, TokenKey, UserPassword};
+use nezha_api::log::{AuthChange, UserPassword};
 use nezha_api::v1::{CanRequest, CanResponse, RotateKeyRequest, RotateKeyResponse};
 use nezha_connection::memory::{Admitted, Reply};
 use nezha_store::system::auth::{Action, AuthState, Caller, ROOT, User};
@@ -81,11 +81,7 @@ impl AuthHandler {
         _: RotateKeyRequest,
         call: CallContext,
     ) -> Result<RotateKeyResponse, CallError> {
-        // Always private, so the call fails until a cluster with data of 0.2.0 has raised its feature level.
-        let key = TokenKey {
-            is_private: true,
-            ..self.token_keys.generate()
-        };
+        let key = self.token_keys.generate();
         let header = self.propose(Change::ReplaceTokenKey(key), call).await?;
         Ok(RotateKeyResponse { header })
     }

@@ -16,7 +16,6 @@ use nezha_api::v1::{
 };
 use nezha_connection::memory::{Admitted, Reply};
 use nezha_raft::encode_entries;
-use nezha_store::index::feature_level;
 use nezha_store::{StoreError, StoreReader, command, log_position};
 
 use crate::api::proposer::Proposer;
@@ -152,17 +151,12 @@ impl BackupHandler {
             let clock = command::request_of(call.caller, Request::ClockMs(clock_ms));
             self.proposer.write(clock, call.clone()).await?;
         }
-        let has_level = self.store.index().state().feature_level >= feature_level::V0_3;
         let progress = BackupProgress {
             chain: request.chain,
             log_index: request.log_index,
             restorable_ms: request.restorable_ms,
             clock_ms,
-            oldest_restorable_ms: if has_level {
-                request.oldest_restorable_ms
-            } else {
-                0
-            },
+            oldest_restorable_ms: request.oldest_restorable_ms,
         };
         let command = command::request_of(call.caller, Request::Backup(progress));
         let result = self.proposer.write(command, call).await?;

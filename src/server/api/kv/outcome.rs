@@ -23,7 +23,7 @@ impl KvHandler {
             if header.leader_id != 0 {
                 return Ok(PrepareResponse {
                     header: Some(header),
-                    log_index: outcomes.after_index(),
+                    log_index: Some(outcomes.after_index()),
                 });
             }
             if !self.readiness.wait_for_leader(&call, &mut search).await {

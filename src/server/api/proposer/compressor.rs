@@ -7,7 +7,6 @@ use nezha_api::errors::{self, CallError};
 use nezha_config::Config;
 use nezha_connection::memory::{ClientLimits, Limit};
 use nezha_store::Executor;
-use nezha_store::index::feature_level;
 use nezha_vlog::{Codec, Command};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
@@ -43,18 +42,17 @@ impl Compressor {
         self.codec.is_some() && command.is_slow_to_compress()
     }
 
-    /// Compresses `command` if all members of a cluster at feature `level` can read the result.
+    /// Compresses `command` with the configured codec.
     ///
     /// Errors: OVERLOADED if a large command has waited for earlier ones `until` that time.
     pub(super) async fn compress(
         &self,
         command: Command,
-        level: u32,
         client: &ClientLimits,
         until: Instant,
     ) -> Result<Command, CallError> {
         match self.codec {
-            Some(codec) if level >= feature_level::COMPRESSION && command.has_puts() => {
+            Some(codec) if command.has_puts() => {
                 if command.is_slow_to_compress() {
                     // Boxed, so that the future of other writes stays small.
                     Box::pin(self.compress_on_thread(command, codec, client, until)).await

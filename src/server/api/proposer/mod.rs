@@ -96,10 +96,8 @@ impl Proposer {
         done: impl FnOnce(Result<ApplyResult, CallError>) + Send + 'static,
     ) {
         // This comes first, because the disk budget counts stored bytes.
-        let (level, until) = (self.raft.feature_level(), self.admission_deadline(&call));
-        let compressing = self
-            .compressor
-            .compress(command, level, &call.account.limits, until);
+        let until = self.admission_deadline(&call);
+        let compressing = self.compressor.compress(command, &call.account.limits, until);
         let command = match compressing.await {
             Ok(command) => command,
             Err(error) => return done(Err(error)),

@@ -1,7 +1,7 @@
 //! Creates the key that signs tokens, and keeps it out of backups.
 //!
 //! A **private** key never appears in a backup. State hashes omit it too, so that a restored backup has the
-//! same hash as its cluster. Such a key needs a higher feature level than that of data written by 0.2.0.
+//! same hash as its cluster. All new keys are private; only data written by 0.2.0 has others.
 
 use std::borrow::Cow;
 
@@ -13,12 +13,12 @@ use prost::Message;
 use super::rows::Settings;
 use crate::system::row::SystemRow;
 
-/// Returns a random key. It is private if `former_members` is set.
-pub fn generate(former_members: Option<u64>) -> TokenKey {
+/// Returns a random private key, for a cluster that has removed `former_members` members so far.
+pub fn generate(former_members: u64) -> TokenKey {
     TokenKey {
         bytes: rand::random::<[u8; 32]>().to_vec().into(),
-        is_private: former_members.is_some(),
-        former_members: former_members.unwrap_or(0),
+        is_private: true,
+        former_members,
     }
 }
 

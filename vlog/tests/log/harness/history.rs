@@ -35,7 +35,7 @@ pub struct History {
     pub fs: CrashFs,
     pub dir: PathBuf,
     pub options: Options,
-    /// Whether the log may prepare its segments.
+    /// Whether the log prepares its segments. One with large values, or on a copy-on-write disk, never does.
     prepares: bool,
     /// Whether the log may have durable marks.
     pub marks: bool,

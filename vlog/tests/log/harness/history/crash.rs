@@ -102,6 +102,7 @@ impl History {
                 self.tally.count("faults during recovery");
             }
         }
+        self.prepares |= self.rng.random_bool(0.05);
         let (log, writer, recovered) = self.open().unwrap_or_else(|e| panic!("after a crash: {e}"));
         self.tally.case(recovered.case);
         recovered.notes.iter().for_each(|note| self.tally.case(*note));
@@ -110,11 +111,6 @@ impl History {
             truncates(recovered.case),
             "{recovered:?}"
         );
-        // An upgrade.
-        self.prepares |= self.rng.random_bool(0.05);
-        if self.prepares {
-            log.allow_preparation();
-        }
         self.log = Some((log, writer));
         self.adopt_recovered();
         assert_eq!(
@@ -144,7 +140,11 @@ impl History {
     }
 
     fn open(&self) -> Result<(Log, Writer, RecoveryReport), Error> {
-        Log::open(Arc::new(self.fs.clone()), &self.dir, self.options.clone())
+        let mut options = self.options.clone();
+        if !self.prepares {
+            options = options.with_preparation_sample_groups(u64::MAX);
+        }
+        Log::open(Arc::new(self.fs.clone()), &self.dir, options)
     }
 
     /// Opens and closes the log. Only the injected fault may fail it.
