@@ -59,8 +59,7 @@ struct ReceivedPosition {
 pub(crate) struct Position {
     pub(crate) term: u64,
     pub(crate) leader_id: u64,
-    /// `None` if the cluster has no ids.
-    pub(crate) log_index: Option<u64>,
+    pub(crate) log_index: u64,
 }
 
 /// A put, delete or get, which can use a pipeline or a unary call.

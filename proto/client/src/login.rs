@@ -117,9 +117,6 @@ impl Login {
     }
 
     async fn request_token(&self) -> Result<HeaderValue, Status> {
-        // The first code is that of a server without authentication, the second that of AUTH_DISABLED.
-        let is_off =
-            |status: &Status| matches!(status.code(), Code::Unimplemented | Code::FailedPrecondition);
         let send = |method: Method<_, _>| {
             UnaryRequest::new(method, self.credentials.0.clone()).send(&self.channel, None, None)
         };
@@ -130,7 +127,8 @@ impl Login {
         };
         let token = match result {
             Ok(response) => response.into_inner().downcast::<AuthenticateResponse>().token,
-            Err(status) if is_off(&status) => PLACEHOLDER_TOKEN.to_owned(),
+            // The code of AUTH_DISABLED.
+            Err(status) if status.code() == Code::FailedPrecondition => PLACEHOLDER_TOKEN.to_owned(),
             Err(status) => return Err(status),
         };
         let mut token = HeaderValue::try_from(token).map_err(|_| Status::unknown("malformed token"))?;

@@ -52,8 +52,6 @@ struct PendingRequests {
 
 #[derive(Clone)]
 enum CloseReason {
-    /// The server does not support pipelines.
-    Unsupported,
     /// The server rejected the stream. Operations without a response were not received, and can be repeated.
     Rejected,
     /// The stream failed; the outcome of pending requests is unknown.
@@ -63,7 +61,7 @@ enum CloseReason {
 impl CloseReason {
     fn to_error(&self) -> PipelineError {
         match self {
-            CloseReason::Unsupported | CloseReason::Rejected => PipelineError::NotSent,
+            CloseReason::Rejected => PipelineError::NotSent,
             CloseReason::Failed(status) => PipelineError::Failed(status.clone()),
         }
     }
@@ -81,7 +79,7 @@ impl Pipeline {
     /// Whether the stream has closed and a new one may work.
     pub(crate) fn should_reopen(&self, opened: Instant) -> bool {
         match self.pending.lock().closed {
-            None | Some(CloseReason::Unsupported) => false,
+            None => false,
             Some(CloseReason::Rejected) => opened.elapsed() >= REOPEN_DELAY,
             Some(CloseReason::Failed(_)) => true,
         }
@@ -132,8 +130,10 @@ async fn run(
     let mut client = PipelineServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     let reason = match client.pipeline(requests).await {
         Ok(responses) => receive(responses.into_inner(), &pending).await,
-        Err(status) if status.code() == Code::Unimplemented => CloseReason::Unsupported,
-        Err(status) if is_safe_to_retry(&status) => CloseReason::Rejected,
+        // Another program may listen at this address. A unary call then reports that.
+        Err(status) if is_safe_to_retry(&status) || status.code() == Code::Unimplemented => {
+            CloseReason::Rejected
+        }
         Err(status) => StreamError::Remote(status).into(),
     };
     let mut pending = pending.lock();

@@ -57,7 +57,7 @@ impl WriteIds {
         }
     }
 
-    /// Returns the id for a write of `bytes` bytes on `connection`; `None` if the cluster has no ids.
+    /// Returns the id for a write of `bytes` bytes on `connection`.
     ///
     /// Errors: those of `Prepare`, which ends like [`Connection::wait`].
     pub(crate) async fn next(
@@ -66,7 +66,7 @@ impl WriteIds {
         bytes: usize,
         timeout: Duration,
         deadline: Option<Instant>,
-    ) -> Result<Option<SentWrite>, Status> {
+    ) -> Result<SentWrite, Status> {
         let position = position(connection, timeout, deadline).await?;
         // The fence for a later write of this client must not refuse a long transfer.
         let client = if bytes > LARGE_REQUEST_BYTES {
@@ -74,7 +74,7 @@ impl WriteIds {
         } else {
             self.client
         };
-        Ok(position.log_index.map(|after| SentWrite {
+        Ok(SentWrite {
             id: WriteId {
                 client,
                 sequence: self.sequence.fetch_add(1, Ordering::Relaxed),
@@ -82,8 +82,8 @@ impl WriteIds {
                 leader_id: position.leader_id,
                 member: 0,
             },
-            after,
-        }))
+            after: position.log_index,
+        })
     }
 }
 
@@ -122,7 +122,7 @@ async fn renew(connection: &Connection) -> Result<Position, Status> {
     let position = Position {
         term: header.term,
         leader_id: header.leader_id,
-        log_index,
+        log_index: log_index.unwrap_or_default(),
     };
     connection.set_position(position);
     Ok(position)

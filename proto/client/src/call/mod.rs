@@ -195,7 +195,7 @@ impl Client {
                 .next(&connection, bytes, timeout, self.inner.options.deadline)
                 .await
             {
-                Ok(sent) => return Ok(prepared(connection, sent)),
+                Ok(sent) => return Ok(prepared(connection, Some(sent))),
                 Err(status)
                     if connection.expire_login(&status, sent_at) && token_retries.next().is_some() => {}
                 Err(status) => return Err(unsent_error(endpoint, generation, &status, timeout).await),

@@ -1,12 +1,13 @@
 //! A fake server with scripted responses.
 
-use std::future::Future;
+use std::convert::Infallible;
+use std::future::{Future, Ready, ready};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
-use nezha_api::MESSAGE_BYTES_MAX;
 use nezha_api::etcd::{WatchRequest, WatchResponse};
 use nezha_api::v1::kv_service_server::{KvService, KvServiceServer};
 use nezha_api::v1::outcome_service_server::{OutcomeService, OutcomeServiceServer};
@@ -17,6 +18,7 @@ use nezha_api::v1::{
     PrepareRequest, PrepareResponse, PutRequest, PutResponse, ResolveRequest, ResolveResponse,
     ResponseHeader, ScanRequest, ScanResponse,
 };
+use nezha_api::{MESSAGE_BYTES_MAX, errors};
 use nezha_client::Dialer;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
@@ -24,6 +26,9 @@ use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
+use tonic::body::Body;
+use tonic::codegen::http;
+use tonic::server::NamedService;
 use tonic::{Request, Response, Status, Streaming};
 
 pub type ResponseFuture<T> = Pin<Box<dyn Future<Output = Result<T, Status>> + Send>>;
@@ -200,17 +205,44 @@ impl KvService for Service {
     }
 }
 
-/// Responds like a cluster whose feature level has no write ids.
-struct NoWriteIds;
+/// Responds like a member that remembers no write.
+struct UnknownOutcomes;
 
 #[tonic::async_trait]
-impl OutcomeService for NoWriteIds {
+impl OutcomeService for UnknownOutcomes {
     async fn prepare(&self, _: Request<PrepareRequest>) -> Result<Response<PrepareResponse>, Status> {
-        Ok(Response::new(PrepareResponse::default()))
+        Ok(Response::new(PrepareResponse {
+            header: None,
+            log_index: Some(1),
+        }))
     }
 
     async fn resolve(&self, _: Request<ResolveRequest>) -> Result<Response<ResolveResponse>, Status> {
-        Err(Status::unimplemented("Resolve"))
+        Err(errors::outcome_unknown("n1", "this member does not remember the write").into())
+    }
+}
+
+/// Responds to each login like a cluster whose authentication is off.
+#[derive(Clone)]
+struct AuthDisabled;
+
+impl NamedService for AuthDisabled {
+    const NAME: &str = "nezha.v1.AuthService";
+}
+
+impl tonic::codegen::Service<http::Request<Body>> for AuthDisabled {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = Ready<Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, _: http::Request<Body>) -> Self::Future {
+        ready(Ok(
+            Status::failed_precondition("authentication is off").into_http()
+        ))
     }
 }
 
@@ -323,7 +355,8 @@ impl Server {
             let incoming = TcpListenerStream::new(TcpListener::from_std(listener).unwrap());
             tonic::transport::Server::builder()
                 .add_service(service)
-                .add_service(OutcomeServiceServer::new(NoWriteIds))
+                .add_service(OutcomeServiceServer::new(UnknownOutcomes))
+                .add_service(AuthDisabled)
                 .add_optional_service(pipelines)
                 .add_optional_service(watches)
                 .serve_with_incoming(incoming)
