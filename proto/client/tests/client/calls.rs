@@ -257,7 +257,7 @@ async fn write_is_not_retried_shortly_before_the_deadline() {
     assert!(*shortest >= Duration::from_millis(50), "{shortest:?}");
 }
 
-/// A proxy receives the whole request and closes the connection. The server remembers no write.
+/// A proxy receives the whole request and closes the connection. The server resolves no write.
 #[tokio::test]
 async fn connection_lost_after_sending_is_outcome_unknown() {
     const VALUE_BYTES: usize = 10_000;

@@ -205,7 +205,7 @@ impl KvService for Service {
     }
 }
 
-/// Responds like a member that remembers no write.
+/// Provides write ids, but refuses to resolve them, so that a lost response leaves the outcome unknown.
 struct UnknownOutcomes;
 
 #[tonic::async_trait]
@@ -218,7 +218,7 @@ impl OutcomeService for UnknownOutcomes {
     }
 
     async fn resolve(&self, _: Request<ResolveRequest>) -> Result<Response<ResolveResponse>, Status> {
-        Err(errors::outcome_unknown("n1", "this member does not remember the write").into())
+        Err(errors::invalid_request("id", "is unknown to this server").into())
     }
 }
 
