@@ -16,6 +16,10 @@ from e2e.support import KVCTL, KVD, MEMORY, output, run
 
 ARCHIVES = ROOT / "tests/e2e/releases/testdata"
 PASSWORD = "password-of-all-users"
+# A leader raises older data to this feature level before it serves.
+LEVEL_FLOOR = 7
+# The history in the archives is older than the default retention.
+KEEP_HISTORY = "--auto-compaction-retention=0"
 ALL_KEYS = {"key": "\0", "range_end": "\0"}
 
 
@@ -33,8 +37,7 @@ class Member(Nezha):
     def command(self, node):
         addresses = [f"--listen-client={self.endpoint(0)}", f"--listen-peer=127.0.0.1:{self.peer_ports[0]}"]
         addresses += [] if self.data.exists() else [f"--initial-cluster={self.name}=127.0.0.1:{self.peer_ports[0]}"]
-        # The history in the archives is older than the default retention.
-        return [KVD, f"--name={self.name}", f"--data-dir={self.data}", *addresses, "--auto-compaction-retention=0", *self.options]
+        return [KVD, f"--name={self.name}", f"--data-dir={self.data}", *addresses, KEEP_HISTORY, *self.options]
 
     def use(self, node, wait=None):
         """Waits for /readyz, because /health fails during an alarm. Logs in if authentication is on."""
@@ -58,9 +61,14 @@ class Member(Nezha):
         response.pop("header", None)
         return response
 
-    def kvctl(self, *words):
+    def kvctl(self, *words, check=True):
         login = {"KVCTL_USER": "root", "KVCTL_PASSWORD": PASSWORD} if self.headers else {}
-        return output(KVCTL, f"--endpoints={self.endpoint(0)}", *words, variables=login)
+        return output(KVCTL, f"--endpoints={self.endpoint(0)}", *words, variables=login, check=check)
+
+    def status(self):
+        """Returns the status of this member. kvctl fails if other members are absent, but still prints it."""
+        members = json.loads(self.kvctl("status", "-w", "json", check=False))["members"]
+        return next(member for member in members if member["name"] == self.name)
 
     def state(self):
         """Returns all replicated state that clients can read."""
@@ -95,6 +103,7 @@ def compare(member, expected):
 def check_member(member, expected):
     """Compares the state, also after gc has rewritten the old files. The member must then accept a write."""
     with member:
+        assert member.status()["feature_level"] >= LEVEL_FLOOR
         compare(member, expected)
         if "importing" in expected:
             member.kvctl("import", "--abort")
@@ -127,10 +136,14 @@ def scratch_folder():
         yield pathlib.Path(folder)
 
 
+def extract(archive, root):
+    run("tar", "--extract", "--no-same-owner", "--file", archive, "--directory", root)
+
+
 def check_archive(archive):
     print(archive.name, flush=True)
     with scratch_folder() as root:
-        run("tar", "--extract", "--no-same-owner", "--file", archive, "--directory", root)
+        extract(archive, root)
         for directory, expected in items(root / "directories"):
             run(KVD, "check", directory)
             check_member(Member(directory, dump(directory)[0]["name"]), expected)
