@@ -36,7 +36,7 @@ impl LevelFloor {
         }
     }
 
-    /// Lets a new cluster start at `level`, which all its members support, if this member is its first leader.
+    /// Lets a new cluster start at `level`, which all its members support, if this member leads first.
     pub(super) fn set_initial_level(&self, level: u32) {
         self.initial_level.fetch_max(level, Ordering::Relaxed);
     }
