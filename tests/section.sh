@@ -30,7 +30,8 @@ nextest() { # filter, option...
         skipped=$(grep -rhA2 --include='*.rs' --exclude-dir=target '#\[ignore = "needs' | grep -oP 'fn \K\w+' | paste -sd'|')
         filter="($filter) - test(/\\b($skipped)\$/)"
     fi
-    target/ci/bin/cargo-nextest nextest run --workspace --locked --run-ignored="${IGNORED:-all}" --no-tests=warn --filterset="$filter" "${@:2}"
+    target/ci/bin/cargo-nextest nextest run --workspace --locked --test-threads=$((2 * $(nproc))) --no-tests=warn \
+        --run-ignored="${IGNORED:-all}" --filterset="$filter" "${@:2}"
 }
 
 # Runs the tests of a path below tests/e2e/, in the surroundings that they need.

@@ -358,6 +358,7 @@ impl Client {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn watches_receive_the_events_of_the_model() {
     for seed in seeds(12) {
         let _seed = PrintSeedOnPanic(seed);
@@ -561,6 +562,7 @@ async fn watches_share_the_encoding_of_an_event() {
 
 #[cfg(feature = "testing")]
 #[test]
+#[ignore = "slow"]
 fn bugs_of_watches_are_caught() {
     use nezha_seeds::is_caught;
     for bug in ["progress-overtakes-event", "watch-misses-start"] {

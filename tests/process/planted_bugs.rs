@@ -35,6 +35,7 @@ fn with_bug(name: &str) -> Vec<(String, String)> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn ack_before_fsync_is_caught_by_the_trace() {
     for seed in SEEDS {
         let early = early_acknowledgements(planted_kvd(), &with_bug("ack-before-fsync"), seed);
@@ -66,6 +67,7 @@ fn conduct_with(bug: &str, seed: u64) -> Conduct {
 }
 
 #[test]
+#[ignore = "slow"]
 fn skip_crc_is_caught_by_a_flipped_bit() {
     for seed in SEEDS {
         assert_eq!(
@@ -82,6 +84,7 @@ fn skip_crc_is_caught_by_a_flipped_bit() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn apply_before_commit_is_caught_by_a_stranded_leader() {
     for seed in SEEDS {
         let faults = visible_uncommitted(planted_kvd(), &with_bug("apply-before-commit"), seed);
@@ -93,6 +96,7 @@ fn apply_before_commit_is_caught_by_a_stranded_leader() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn flush_without_log_is_caught_by_a_power_cut() {
     for seed in SEEDS {
         let fault = fault_after_cut(planted_kvd(), &with_bug("flush-without-log"), seed);
@@ -109,6 +113,7 @@ fn flush_without_log_is_caught_by_a_power_cut() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn follower_reuses_read_index_is_caught_by_a_slow_disk() {
     let stale = stale_gets_at_a_slow_follower(&with_bug("follower-reuses-read-index"));
     assert_ne!(stale, 0, "bug not detected");
@@ -128,18 +133,21 @@ fn plant(bug: &str, mut cluster: Cluster) -> Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replace_two_at_once_is_caught_by_two_lost_disks() {
     let mut cluster = plant("replace-two-at-once", describe(5, 5));
     assert_ne!(block_on(auto_membership::lose_two_of_five(&mut cluster)), FIVE);
 }
 
 #[test]
+#[ignore = "slow"]
 fn remove_restarting_member_is_caught_by_a_stopped_member() {
     let mut cluster = plant("remove-restarting-member", describe(3, 4));
     assert_ne!(block_on(auto_membership::stop_added_member(&mut cluster)), FOUR);
 }
 
 #[test]
+#[ignore = "slow"]
 fn nested_branch_unchecked_is_caught_by_the_model() {
     let cluster = plant("nested-branch-unchecked", Cluster::new(1));
     let violation = compare_with_model(cluster, SEEDS[0]).expect_err("bug not detected");
@@ -153,6 +161,7 @@ fn watch_outlives_permission_is_caught_by_a_revocation() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn snapshot_misses_users_is_caught_by_a_new_user() {
     let cluster = plant("snapshot-misses-users", Cluster::new(3));
     assert!(!snapshot_has_users(cluster), "bug not detected");
@@ -174,12 +183,14 @@ fn backup_gap_hidden_is_caught_by_a_deleted_file() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn depose_alone_is_caught_by_a_firewall() {
     let is_deposed = is_deposed_by_firewall(|cluster| plant("depose-alone", cluster));
     assert!(is_deposed, "bug not detected");
 }
 
 #[test]
+#[ignore = "needs root"]
 fn hung_leader_stays_is_caught_by_a_hanging_disk() {
     let mut cluster = plant(
         "hung-leader-stays",

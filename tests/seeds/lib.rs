@@ -53,7 +53,7 @@ const SEEDS: [u64; 3] = [1, 2, 3];
 fn run(test: &str, seed: u64, bug: Option<&str>) -> Output {
     let mut child = Command::new(std::env::current_exe().expect("a test knows its program"));
     child
-        .args([test, "--exact"])
+        .args([test, "--exact", "--include-ignored"])
         .env("NEZHA_SEED", seed.to_string())
         .env_remove("NEZHA_PLANTED_BUG")
         .envs(bug.map(|bug| ("NEZHA_PLANTED_BUG", bug)));

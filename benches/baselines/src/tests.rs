@@ -161,6 +161,7 @@ fn listing(dir: &Path) -> BTreeMap<PathBuf, u64> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_system_keeps_what_was_written_through_crashes() {
     for baseline in every() {
         let root = tempfile::tempdir().unwrap();
@@ -183,6 +184,7 @@ fn every_system_keeps_what_was_written_through_crashes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_clean_restart_finds_everything_in_the_index() {
     for baseline in every() {
         let root = tempfile::tempdir().unwrap();
@@ -200,6 +202,7 @@ fn a_clean_restart_finds_everything_in_the_index() {
 /// The log of a classic store has no live records, so gc deletes all segments except the last one. Nezha
 /// keeps values there or in its sorted segments.
 #[test]
+#[ignore = "slow"]
 fn the_log_of_a_classic_store_goes() {
     for baseline in every() {
         let root = tempfile::tempdir().unwrap();

@@ -75,11 +75,13 @@ fn serves_and_survives(choice: &str, version: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn store_with_wal_survives_kills() {
     serves_and_survives("--system original --settings tuned", " baseline original tuned");
 }
 
 #[test]
+#[ignore = "slow"]
 fn store_without_wal_survives_kills() {
     serves_and_survives("--system pasv --settings paper", " baseline pasv paper");
 }

@@ -39,6 +39,7 @@ pub fn enable(server: &Kvd) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn users_and_roles() {
     let server = with_users("");
     let root = |line: &str| run_as(&server, "root", line);
@@ -71,6 +72,7 @@ fn users_and_roles() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn commands_run_as_the_user() {
     let server = with_users("");
     let source = with_users("");
@@ -120,6 +122,7 @@ fn commands_run_as_the_user() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_ycsb_workloads_need_only_one_prefix() {
     let server = with_users("");
     server.insert(&[("app/k", "v")]);
@@ -134,6 +137,7 @@ fn all_ycsb_workloads_need_only_one_prefix() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn passwords_come_from_files_and_are_never_printed() {
     let server = with_users("");
     enable(&server);

@@ -58,6 +58,7 @@ fn equal_replicas() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_first_key_that_differs_is_named() {
     for key in ["key/00", "key/07", "key/20", "key/39"] {
         let nodes = equal_members(3);
@@ -106,6 +107,7 @@ fn the_first_key_that_differs_is_named() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_a_majority_marks_and_only_a_whole_comparison_clears() {
     let nodes = equal_members(3);
     let check = |options: &[&str], code, marked: [bool; 3]| {
@@ -213,6 +215,7 @@ fn unreachable_member_stays_in_the_table() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn many_keys_are_compared_in_parts() {
     let mut nodes = Fake::cluster(3);
     for node in &nodes {

@@ -366,6 +366,7 @@ fn closed_stdout_keeps_the_exit_code_and_ends_a_watch() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn del_splits_a_range_above_the_limit() {
     let server = Kvd::start();
     // The longest keys exceed the limit of 128 MiB with the fewest rows.

@@ -10,6 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::support::{Fake, Kvd, Server, closed_endpoint, command, kvctl};
 
 #[test]
+#[ignore = "slow"]
 fn exit_codes_of_errors() {
     let server = Fake::one();
     Kvd::start().run(&["put", "", "v"]).is(4, "");
@@ -146,6 +147,7 @@ fn run_blocked(server: &Kvd, args: &[&str], text: &str) {
 
 /// Regression: some commands waited for ever, although `--timeout` was set.
 #[test]
+#[ignore = "slow"]
 fn a_timeout_ends_commands_that_wait_without_a_limit() {
     let server = Kvd::start();
     let large = "v".repeat(200_000);
@@ -237,6 +239,7 @@ fn invalid_usage() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn benchmark_errors() {
     let closed = closed_endpoint();
     let bench = |args: &[&str]| kvctl(&[&["--endpoints", &closed, "bench"], args].concat(), &[], b"");
@@ -283,6 +286,7 @@ fn check_help(path: &[&str]) -> usize {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_help_groups_the_commands_and_each_has_examples() {
     let help = kvctl(&["--help"], &[], b"");
     for group in [

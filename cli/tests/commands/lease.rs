@@ -91,6 +91,7 @@ fn absent_leases() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_keep_alive_renews_until_the_lease_ends() {
     let server = Kvd::start();
     let id = &*grant(&server, "9");

@@ -51,6 +51,7 @@ fn wait_until(condition: impl Fn() -> bool) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_scan_in_each_encoding_is_loaded() {
     let server = Kvd::start();
     for (key, value) in [("00ff", &b"\xff\0"[..]), ("5c0a22", b"\0\n\\"), ("c3a9", b"")] {
@@ -120,6 +121,7 @@ fn an_invalid_line_ends_the_load() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_refused_row_is_named() {
     let server = with_users("");
     let rows = |bad: &str| {

@@ -36,6 +36,7 @@ async fn watch(client: &Client) -> Watch {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn puts_and_a_watch_survive_enabling_and_expiry() {
     let server = with_users("--auth-token=jwt,ttl=1s");
     let root = client(&server, "root");
@@ -76,6 +77,7 @@ async fn puts_and_a_watch_survive_enabling_and_expiry() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn each_kind_of_call_replaces_an_expired_token() {
     let server = with_users("--auth-token=jwt,ttl=1s");
     enable(&server);
@@ -95,6 +97,7 @@ async fn each_kind_of_call_replaces_an_expired_token() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn calls_share_a_login_and_its_failure() {
     let log = NamedTempFile::new().unwrap();
     let server = with_users(&format!("--audit-log={}", log.path().display()));

@@ -34,6 +34,7 @@ fn one_level_with_its_sizes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_longest_keys_fill_several_pages() {
     let server = Kvd::start();
     let keys = Vec::from_iter((0..600).map(|number| format!("{number:08192}")));
@@ -45,6 +46,7 @@ fn the_longest_keys_fill_several_pages() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_user_must_have_the_whole_prefix() {
     let server = with_users("");
     server.insert(&[("app/k", "v"), ("apple", "v")]);

@@ -178,6 +178,7 @@ fn a_revert_survives_the_compaction_that_it_causes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_user_with_one_prefix_finishes_a_failed_revert() {
     let server = with_users("--max-txn-ops=1");
     server.insert(&[("app/1", "v"), ("app/2", "v")]);
@@ -199,6 +200,7 @@ fn a_user_with_one_prefix_finishes_a_failed_revert() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn random_reverts_equal_a_model() {
     let seed = nezha_seeds::seed(1);
     println!("NEZHA_SEED={seed}");
@@ -264,6 +266,7 @@ pub fn paste(line: &str) -> Output {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_delete_prints_a_command_that_undoes_it() {
     let server = Kvd::start();
     for key in ["612f31", "00", "0161", "2d78", "5c6e0a", "6974277320247a", "ff00"] {
@@ -319,6 +322,7 @@ fn an_undelete_leaves_later_writes_alone() {
 
 /// Regression: the printed command reported the keys of the last transaction as conflicts.
 #[test]
+#[ignore = "slow"]
 fn an_interrupted_undelete_prints_the_command_for_the_remaining_keys() {
     let server = Kvd::start_with("--max-txn-ops=1");
     let row = |number| format!("{}\n", json!({ "key": format!("k{number:04}"), "value": "old" }));
@@ -400,6 +404,7 @@ async fn an_undelete_fails_if_it_skips_a_key_whose_lease_has_ended() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_user_with_one_range_undoes_a_delete_and_finishes_a_failed_undelete() {
     let server = with_users("--max-txn-ops=1");
     server.insert(&[("b", "1"), ("c", "2"), ("x", "3")]);

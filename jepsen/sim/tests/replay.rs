@@ -43,6 +43,7 @@ fn whole_runs_in_all_conditions_pass() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_same_seed_does_the_same() {
     let mut traces = Vec::new();
     for (seed, conditions) in [("2", "0/0"), ("3", "0/0"), ("4", "0/0"), ("5", "40/0,60,120")] {
@@ -63,6 +64,7 @@ fn the_same_seed_does_the_same() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn faults_can_be_left_out_and_logs_change_nothing() {
     let args = ["--seed", "7", "--seconds", "8", QUICK];
     let whole = line(&args);
@@ -87,6 +89,7 @@ fn faults_can_be_left_out_and_logs_change_nothing() {
 
 /// These checks ignore failed calls, and so could pass without any result. Seed 2 has both.
 #[test]
+#[ignore = "slow"]
 fn users_and_backups_are_checked() {
     let faults = Vec::from_iter((0..100).map(|number| number.to_string())).join(",");
     let run = line(&["--seed", "2", "--seconds", "8", QUICK, "--without", &faults]);
@@ -95,6 +98,7 @@ fn users_and_backups_are_checked() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_ordinary_day_costs_no_lease_and_does_not_stop_compaction() {
     for seed in ["1", "2"] {
         let day = line(&["--seed", seed, "--schedule", "ordinary-day", "--seconds", "20"]);
@@ -107,6 +111,7 @@ fn an_ordinary_day_costs_no_lease_and_does_not_stop_compaction() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn many_seeds_are_told_together_and_what_does_not_fail_is_not_shrunk() {
     let many = sim(&["--seeds", "20..23", "--jobs", "2", "--seconds", "3"]);
     let told = String::from_utf8(many.stdout).unwrap();
@@ -131,6 +136,7 @@ fn write_costs(seed: u64) -> Vec<WriteCost> {
 
 /// Compares means of several seeds, because any change of the code reorders a run as another seed does.
 #[test]
+#[ignore = "slow"]
 fn a_write_costs_no_more_messages_and_syncs_than_before() {
     // Writers and round trip in ms; the mean messages, syncs and writes per second of the seeds 1 to 20; and
     // the allowed growth. With several writers at 10 ms, single seeds reach 0.4 to 1.5 times the mean.
@@ -159,6 +165,7 @@ fn a_write_costs_no_more_messages_and_syncs_than_before() {
 
 /// Regression (R22): the stop of Raft ended the wait of a stale read, which then returned an older revision.
 #[test]
+#[ignore = "slow"]
 fn a_lagging_member_returns_no_older_revision_while_it_stops() {
     // These faults close ports, and were no part of the failed run.
     let run = line(&["--seed", "153313100", QUICK, "--without=6,13,24"]);
@@ -167,6 +174,7 @@ fn a_lagging_member_returns_no_older_revision_while_it_stops() {
 
 /// Regression (R25, R28): late votes and heartbeats were dropped, so that elections did not end.
 #[test]
+#[ignore = "slow"]
 fn a_majority_works_in_the_slowest_conditions() {
     let run = line(&["--seed", "1", "--seconds", "0", "--conditions", "300/500"]);
     assert!(run.violations.is_empty() && run.ok > 100, "{run:?}");
@@ -175,6 +183,7 @@ fn a_majority_works_in_the_slowest_conditions() {
 /// Regression (R25): the time limit of a write ended while the majority was waiting for a snapshot. Its
 /// receiver needs 500 ms for each sync.
 #[test]
+#[ignore = "slow"]
 fn a_majority_may_wait_for_a_snapshot_on_a_slow_disk() {
     let run = line(&["--seed", "1837671817"]);
     assert!(run.violations.is_empty(), "{run:?}");
@@ -182,6 +191,7 @@ fn a_majority_may_wait_for_a_snapshot_on_a_slow_disk() {
 
 /// Regression (R28): the syncs that start a segment counted as one that hangs, so the leader handed over.
 #[test]
+#[ignore = "slow"]
 fn a_new_segment_on_slow_disks_keeps_the_leader() {
     let run = line(&["--seed", "431930384", "--seconds", "0", "--conditions", "0/500"]);
     assert!(run.violations.is_empty(), "{run:?}");

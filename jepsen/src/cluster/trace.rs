@@ -390,6 +390,7 @@ fn traces_are_read_and_judged() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_tracer_sees_syncs_and_can_fail_them() {
     let root = tempfile::tempdir().unwrap();
     std::fs::create_dir(root.path().join("log")).unwrap();
@@ -423,6 +424,7 @@ fn a_tracer_sees_syncs_and_can_fail_them() {
 /// Regression test: strace ignored SIGTERM, and an ended injection killed the process later.
 #[cfg(test)]
 #[test]
+#[ignore = "needs root"]
 fn a_wrapped_process_is_let_go() {
     let dir = tempfile::tempdir().unwrap();
     let output = dir.path().join("trace");

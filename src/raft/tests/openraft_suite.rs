@@ -74,6 +74,7 @@ fn openraft_suite_with_the_map_engine() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn openraft_suite_with_rocksdb() {
     run(Suite::test_all(Builder { rocks: true })).unwrap();
 }

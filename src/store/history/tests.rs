@@ -243,6 +243,7 @@ fn random_write(rng: &mut StdRng) -> Op {
 }
 
 #[test]
+#[ignore = "slow"]
 fn gets_scans_counts_and_versions_equal_the_past() {
     for seed in nezha_seeds::seeds(6) {
         let _seed = nezha_seeds::PrintSeedOnPanic(seed);

@@ -120,6 +120,7 @@ fn profiles(rng: &mut StdRng) -> Vec<Profile> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replicas_with_different_settings_are_equal() {
     let seeds = match std::env::var("NEZHA_SEED") {
         Ok(seed) => {

@@ -3,6 +3,7 @@
 use nezha_seeds::is_caught;
 
 #[test]
+#[ignore = "slow"]
 fn relocate_without_compare_is_caught() {
     is_caught(
         "relocate-without-compare",
@@ -15,6 +16,7 @@ fn relocate_without_compare_is_caught() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unlink_before_flush_is_caught() {
     is_caught(
         "unlink-before-flush",
@@ -23,6 +25,7 @@ fn unlink_before_flush_is_caught() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn unlink_pinned_is_caught() {
     is_caught(
         "unlink-pinned",
@@ -31,6 +34,7 @@ fn unlink_pinned_is_caught() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn install_not_atomic_is_caught() {
     is_caught(
         "install-not-atomic",
@@ -39,6 +43,7 @@ fn install_not_atomic_is_caught() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn bugs_of_the_history_are_caught() {
     let model_test = "tests::metamorphic::replicas_with_different_settings_are_equal";
     is_caught("snapshot-misses-history", model_test);

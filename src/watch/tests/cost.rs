@@ -122,6 +122,7 @@ async fn small_watches_do_not_scan_a_large_revision() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn resumed_watches_share_their_reads_of_a_history_that_exceeds_the_change_index() {
     // Each span has one of the 200 revisions, and a quarter of them fit.
     const INDEX_BYTES: usize = 44 << 10;

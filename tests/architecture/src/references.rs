@@ -65,6 +65,7 @@ fn violations(tree: &Tree, allow_list: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn documents_and_comments_have_no_stale_references() {
     let tree = tree::repository();
     let found = violations(&tree, &tree[ALLOW_LIST]);

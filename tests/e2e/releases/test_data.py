@@ -4,6 +4,8 @@ import pytest
 
 from e2e.releases.archives import ARCHIVES, check_archive, version
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.parametrize("archive", sorted(ARCHIVES.glob("*.tar.xz")), ids=lambda archive: archive.name)
 def test_the_data_is_readable_and_unchanged(archive):

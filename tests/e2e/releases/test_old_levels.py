@@ -8,10 +8,14 @@ import base64
 import json
 import signal
 
+import pytest
+
 import clusters
 from clusters import wait_for
 from e2e.releases.archives import ARCHIVES, KEEP_HISTORY, LEVEL_FLOOR, PASSWORD, Member, extract, scratch_folder
 from e2e.support import KVCTL, KVD, output, run
+
+pytestmark = pytest.mark.ci
 
 # The archive contains these addresses, and members cannot all move at once. No other test uses this host.
 PEER_ADDRESSES = ["127.54.0.1:7401", "127.54.0.1:7402", "127.54.0.1:7403"]

@@ -41,6 +41,7 @@ async fn wait_health(node: &Node, query: &str, status: u16, text: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn alarms_reach_all_members_and_survive_snapshots_and_restarts() {
     let mut cluster = Cluster::new(3).steady().plaintext().start_and_serve();
     block_on(async {

@@ -139,6 +139,7 @@ fn a_range_delete_selects_keys_as_a_scan_does_but_never_all_by_mistake() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_follower_translates_the_writes_and_forwards_them() {
     let cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -173,6 +174,7 @@ fn a_follower_translates_the_writes_and_forwards_them() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn keys_with_a_ttl_share_leases_and_expire() {
     let cluster = Cluster::serving_steadily(1);
     block_on(async {

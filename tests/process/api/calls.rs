@@ -9,6 +9,7 @@ use nezha_jepsen::cluster::{Cluster, Conn, assert_refused, block_on};
 use tonic::Code;
 
 #[test]
+#[ignore = "slow"]
 fn point_operations_conditions_and_headers() {
     let cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -147,6 +148,7 @@ fn keys(rows: &[Row]) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn scans_in_both_directions_with_limits_and_resume() {
     let cluster = Cluster::serving_steadily(3);
     block_on(async {

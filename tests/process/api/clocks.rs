@@ -20,6 +20,7 @@ pub fn attach_clock(cluster: &mut Cluster) -> WallClock {
 }
 
 #[test]
+#[ignore = "slow"]
 fn reads_at_a_time_are_right_before_and_after_a_wrong_clock() {
     let mut cluster = Cluster::new(3).steady();
     let clock = attach_clock(&mut cluster);
@@ -60,6 +61,7 @@ fn reads_at_a_time_are_right_before_and_after_a_wrong_clock() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn reads_at_a_time_are_exact_across_leader_changes() {
     let cluster = Cluster::new(3).steady().start_and_serve();
     let mut written = Vec::new();

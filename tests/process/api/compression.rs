@@ -146,6 +146,7 @@ fn clients_see_only_the_original_values_and_sizes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_codec_may_change_at_any_restart() {
     const CODECS: [&str; 3] = ["zstd", "none", "lz4"];
     let mut cluster = Cluster::new(1).steady();

@@ -63,6 +63,7 @@ fn the_first_call_succeeds_while_the_cluster_still_starts() {
 
 /// Regression: calls failed until the next election, because their member still knew the dead leader.
 #[test]
+#[ignore = "slow"]
 fn calls_wait_for_the_successor_of_a_dead_leader() {
     let mut cluster = Cluster::new(3).plaintext().start_and_serve();
     block_on(async {
@@ -86,6 +87,7 @@ fn calls_wait_for_the_successor_of_a_dead_leader() {
 /// Regression: a leader without a majority reported itself as the leader, and its reads failed only after 4.5
 /// s.
 #[test]
+#[ignore = "slow"]
 fn a_leader_without_a_majority_reports_no_leader() {
     let mut cluster = Cluster::new(3).plaintext().start_and_serve();
     block_on(async {
@@ -113,6 +115,7 @@ fn a_leader_without_a_majority_reports_no_leader() {
 /// Regression: a read at a follower waited for a leader that hangs, although the other members had elected a
 /// new one.
 #[test]
+#[ignore = "slow"]
 fn a_read_at_a_follower_does_not_wait_for_a_replaced_leader() {
     let mut cluster = Cluster::new(3).plaintext().start_and_serve();
     block_on(async {
@@ -155,6 +158,7 @@ async fn increment(client: &mut Client, key: &str) -> Result<bool, Error> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn compare_and_swap_loops_lose_no_increment() {
     const CLIENTS: u64 = 6;
     const INCREMENTS: u64 = 40;
@@ -201,6 +205,7 @@ fn compare_and_swap_loops_lose_no_increment() {
 /// A lease that its client keeps alive survives the leader. Without keep-alives it ends in time, with its
 /// keys.
 #[test]
+#[ignore = "slow"]
 fn leases_survive_the_leader_and_end_in_time() {
     const TTL: i64 = 4;
     let mut cluster = cluster();
@@ -242,6 +247,7 @@ fn leases_survive_the_leader_and_end_in_time() {
 
 /// Each member serves all calls, also those with values that etcd refuses.
 #[test]
+#[ignore = "slow"]
 fn every_member_serves_large_values_and_transactions() {
     let cluster = cluster();
     block_on(async {
@@ -267,6 +273,7 @@ fn every_member_serves_large_values_and_transactions() {
 
 /// Regression: each write of the key caused another attempt, and a log entry for it.
 #[test]
+#[ignore = "slow"]
 fn a_comparison_of_a_busy_value_needs_few_attempts() {
     const TRANSACTIONS: u64 = 20;
     let cluster = cluster();

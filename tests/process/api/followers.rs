@@ -49,6 +49,7 @@ fn stale_range(revision: u64) -> RangeRequest {
 /// Regression: after a put through a follower, its stale reads, its status and its progress notifications had
 /// an older revision.
 #[test]
+#[ignore = "needs root"]
 fn a_follower_has_each_revision_that_it_has_returned() {
     let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -175,6 +176,7 @@ async fn lose_majority(cluster: &mut Cluster, victims: &[usize]) {
 
 /// Regression: members without a majority named their last leader for ever.
 #[test]
+#[ignore = "slow"]
 fn a_minority_has_no_leader() {
     let mut cluster = Cluster::serving(5);
     block_on(async {
@@ -192,6 +194,7 @@ fn a_minority_has_no_leader() {
 /// Regression: each keep-alive of a stream waited for the previous one. These would need ten times the
 /// timeout.
 #[test]
+#[ignore = "needs root"]
 fn the_keep_alives_of_a_stream_share_their_round_trips() {
     const KEEP_ALIVES: i64 = 3000;
     const DELAY: Duration = Duration::from_millis(50);

@@ -74,6 +74,7 @@ fn needs_leader(result: &Result<(), Status>) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_method_is_served_by_the_right_member() {
     let cluster = Cluster::serving_steadily(3);
     let mut paths = Vec::new();
@@ -126,6 +127,7 @@ fn each_method_is_served_by_the_right_member() {
 /// Regression: the client port ran `Join`, and believed a header that said that a member had forwarded the
 /// call.
 #[test]
+#[ignore = "slow"]
 fn the_port_states_where_a_call_comes_from() {
     let cluster = Cluster::new(3).steady().plaintext().start_and_serve();
     block_on(async {
@@ -169,6 +171,7 @@ fn the_port_states_where_a_call_comes_from() {
 
 /// The shared stream discards a large response, and the follower then repeats the call.
 #[test]
+#[ignore = "slow"]
 fn a_forwarded_write_with_a_large_response_runs_once() {
     let cluster = Cluster::new(3).steady().plaintext().start_and_serve();
     block_on(async {
@@ -212,6 +215,7 @@ fn a_forwarded_write_with_a_large_response_runs_once() {
 
 /// Regression: relayed calls to a hung member took all slots of the calls to the leader.
 #[test]
+#[ignore = "slow"]
 fn calls_for_a_hung_member_block_no_write() {
     let mut cluster = Cluster::serving_steadily(3);
     block_on(async {

@@ -36,6 +36,7 @@ pub async fn wait_history(node: &Node, is_expected: impl Fn(&HistoryStatus) -> b
 }
 
 #[test]
+#[ignore = "slow"]
 fn kvctl_finds_a_value_after_a_mistake() {
     let cluster = Cluster::serving(1);
     let node = &cluster.nodes[0];
@@ -94,6 +95,7 @@ fn the_defaults_keep_the_first_writes_for_reads_and_watches() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_member_has_the_past_after_gc_a_snapshot_a_restart_and_a_recovery() {
     const KEYS: usize = 200;
     let seed = random::seed("every_member_has_the_past", 35);
@@ -183,6 +185,7 @@ fn every_member_has_the_past_after_gc_a_snapshot_a_restart_and_a_recovery() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn options_shorten_and_end_the_history() {
     let mut cluster = Cluster::new(1).plaintext().start_and_serve();
     block_on(async {

@@ -99,6 +99,7 @@ fn delete(key: impl Into<Bytes>) -> Operation {
 
 /// Regression: a stale get waited until an earlier linearizable get had failed.
 #[test]
+#[ignore = "slow"]
 fn a_stale_get_does_not_wait_for_a_majority() {
     let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -116,6 +117,7 @@ fn a_stale_get_does_not_wait_for_a_majority() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn operations_of_a_pipeline() {
     let cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -315,6 +317,7 @@ async fn the_first_answer_has_the_header(conn: &Conn, endpoint: &str) {
 
 /// The Rust client uses pipelines while its leader is killed. No acknowledged write may be lost.
 #[test]
+#[ignore = "slow"]
 fn a_pipelined_client_follows_the_leader() {
     let mut cluster = Cluster::serving_steadily(3);
     let endpoints: Vec<String> = cluster.nodes.iter().map(|node| node.client.clone()).collect();

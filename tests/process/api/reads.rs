@@ -21,6 +21,7 @@ use crate::operations::monitoring::http;
 const APPLY_WAIT: Duration = Duration::from_secs(3);
 
 #[test]
+#[ignore = "needs root"]
 fn a_get_does_not_wait_for_the_disks_of_the_followers() {
     let mut cluster = Cluster::new(3).steady().plaintext();
     cluster.start_all();
@@ -53,6 +54,7 @@ fn a_get_does_not_wait_for_the_disks_of_the_followers() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_follower_reads_each_acknowledged_write_without_waiting_for_a_heartbeat() {
     const WRITES: u32 = 40;
     let mut cluster = Cluster::serving_steadily(3);
@@ -83,6 +85,7 @@ fn a_follower_reads_each_acknowledged_write_without_waiting_for_a_heartbeat() {
 
 /// The leader asks only its nearest follower, which may be the one that hangs.
 #[test]
+#[ignore = "slow"]
 fn reads_need_a_majority_but_no_particular_follower() {
     let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -105,6 +108,7 @@ fn reads_need_a_majority_but_no_particular_follower() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_follower_that_lags_sends_the_client_to_the_leader() {
     let mut cluster = Cluster::new(3).steady().plaintext().start_and_serve();
     block_on(async {

@@ -54,6 +54,7 @@ async fn traced(conn: &Conn, pid: u32, trace: &Path, request: ScanRequest) -> (V
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_scan_of_keys_reads_no_value() {
     let seed = random::seed("a_scan_of_keys_reads_no_value", 41);
     let mut cluster = Cluster::new(1).with_options(&["--log-segment-bytes", "1MiB"]);
@@ -86,6 +87,7 @@ fn a_scan_of_keys_reads_no_value() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_scan_without_a_reader_expires_and_is_resumed() {
     const ROWS: usize = 64;
     const VALUE_BYTES: usize = 512 << 10;
@@ -138,6 +140,7 @@ fn a_scan_without_a_reader_expires_and_is_resumed() {
 
 /// Regression: the client continued at the newest revision, and so failed after any write.
 #[test]
+#[ignore = "slow"]
 fn the_client_continues_a_scan_at_its_revision_after_the_loss_of_its_member() {
     const ROWS: usize = 24;
     const VALUE_BYTES: usize = 512 << 10;

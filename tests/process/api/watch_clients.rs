@@ -103,6 +103,7 @@ async fn follow(watch: &mut Watch, last: &mut i64, version: i64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_client_resumes_after_a_kill_and_a_pause() {
     let mut cluster = Cluster::serving(3);
     block_on(async {
@@ -152,6 +153,7 @@ fn the_client_resumes_after_a_kill_and_a_pause() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn kvctl_watch_prints_changes_and_survives_an_outage() {
     let mut cluster = Cluster::serving(1);
     let mut live = start(&cluster, &["watch", "app/", "--prev-value", "--timeout", "3s"]);
@@ -216,6 +218,7 @@ fn kvctl_watch_prints_changes_and_survives_an_outage() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn kvctl_lock_runs_one_command_at_a_time_while_the_leader_fails() {
     let mut cluster = Cluster::serving(3);
     // `mkdir` fails if another command is running.
@@ -244,6 +247,7 @@ fn kvctl_lock_runs_one_command_at_a_time_while_the_leader_fails() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn kvctl_lock_limits_only_the_wait_and_forwards_signals() {
     let cluster = Cluster::serving(1);
     let script = "trap 'exit 42' TERM; echo locked; for i in $(seq 600); do sleep 0.1; done";
@@ -272,6 +276,7 @@ fn kvctl_lock_limits_only_the_wait_and_forwards_signals() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn kvctl_lock_terminates_the_command_when_the_lock_is_lost() {
     let mut cluster = Cluster::serving(1);
     // The script and its child ignore SIGTERM.

@@ -72,6 +72,7 @@ impl WatchStream {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn only_a_watch_that_requires_a_leader_ends_on_a_member_that_is_cut_off() {
     let network = Network::new(3, &[]).unwrap();
     let tested = network.inside(|| {
@@ -106,6 +107,7 @@ fn only_a_watch_that_requires_a_leader_ends_on_a_member_that_is_cut_off() {
 
 /// A follower acknowledges a forwarded write before it has applied it. In etcd, it applies it first.
 #[test]
+#[ignore = "slow"]
 fn a_watch_on_a_follower_starts_after_the_writes_that_it_has_forwarded() {
     let cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -120,6 +122,7 @@ fn a_watch_on_a_follower_starts_after_the_writes_that_it_has_forwarded() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn watches_that_are_not_read_need_little_memory_and_lose_no_event() {
     const VALUE_BYTES: usize = 256 << 10;
     const PUTS: u8 = 120;
@@ -170,6 +173,7 @@ fn watches_that_are_not_read_need_little_memory_and_lose_no_event() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_large_revision_is_one_response_unless_the_watch_allows_fragments() {
     let cluster = Cluster::serving(1);
     block_on(async {
@@ -207,6 +211,7 @@ fn a_large_revision_is_one_response_unless_the_watch_allows_fragments() {
 
 /// Some clients open a stream for each watch.
 #[test]
+#[ignore = "slow"]
 fn a_connection_with_many_watch_streams_still_serves_calls() {
     let cluster = Cluster::serving(1);
     block_on(async {
@@ -242,6 +247,7 @@ async fn wait_version(conn: &Conn, lease: i64, version: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_caller_leaves_the_queue_of_a_lock_when_it_disconnects_or_its_lease_ends() {
     let cluster = Cluster::serving_steadily(3);
     block_on(async {

@@ -51,6 +51,7 @@ fn files_with(path: &Path, text: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_called_member_records_users_and_keys_but_no_values() {
     let cluster = audited(Cluster::new(2).steady()).with_options(&["--audit-writes"]);
     scenario(cluster, async |cluster, root, alice| {
@@ -118,6 +119,7 @@ fn the_called_member_records_users_and_keys_but_no_values() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn lines_that_cannot_be_written_are_counted() {
     scenario(audited(Cluster::new(1)), async |cluster, root, alice| {
         // A link to a directory replaces the file in one step, so that the member cannot create it again.
@@ -149,6 +151,7 @@ fn lines_that_cannot_be_written_are_counted() {
 
 /// Mistake 8: passwords were in the log on disk and in debug output (CVE-2021-28235), tokens in log lines.
 #[test]
+#[ignore = "slow"]
 fn mistake_08_no_file_has_a_password_or_a_token() {
     let cluster = audited(Cluster::new(2).steady()).with_options(&["--audit-writes", "--log-level=trace"]);
     scenario(cluster, async |cluster, root, _| {

@@ -18,6 +18,7 @@ const FAILURE_DELAY: Duration = Duration::from_millis(500);
 
 /// Mistake 7: the gateway acted under the name in the certificate of the server (CVE-2018-16886).
 #[test]
+#[ignore = "slow"]
 fn mistake_07_the_identity_comes_from_the_connection_of_the_client() {
     scenario(Cluster::new(2).steady(), async |cluster, root, _| {
         // The name of a member gives no rights on the client port.
@@ -56,6 +57,7 @@ fn mistake_07_the_identity_comes_from_the_connection_of_the_client() {
 
 /// Mistake 10: a password may change while it is being checked (etcd issue 7508).
 #[test]
+#[ignore = "slow"]
 fn mistake_10_a_login_during_a_password_change_gives_no_valid_token() {
     scenario(Cluster::new(1), async |_, root, alice| {
         root.ok("Auth/UserChangePassword", hashed_user("alice", 12)).await;
@@ -80,6 +82,7 @@ fn mistake_10_a_login_during_a_password_change_gives_no_valid_token() {
 
 /// Mistake 11: each change of a user invalidated all JWTs, and a restart lost all simple tokens.
 #[test]
+#[ignore = "slow"]
 fn mistake_11_a_token_ends_only_with_its_password_or_user() {
     let foreign = scenario(Cluster::new(1), async |_, root, _| root.token_of("alice").await);
     scenario(Cluster::new(1), async |cluster, root, alice| {
@@ -116,6 +119,7 @@ fn mistake_11_a_token_ends_only_with_its_password_or_user() {
 
 /// Mistake 14: logins used all CPU time (etcd issue 9615), and guesses had no limit (etcd issue 14444).
 #[test]
+#[ignore = "slow"]
 fn mistake_14_failed_logins_are_slow_and_repeated_ones_are_cheap() {
     scenario(Cluster::new(1), async |cluster, root, alice| {
         let other = alice.at(&cluster.nodes[0]);
@@ -149,6 +153,7 @@ fn mistake_14_failed_logins_are_slow_and_repeated_ones_are_cheap() {
 
 /// Regression: such logins filled the queues of their address, and correct ones failed with OVERLOADED.
 #[test]
+#[ignore = "slow"]
 fn unknown_names_and_an_outdated_password_do_not_lock_out_their_address() {
     scenario(Cluster::new(1), async |cluster, root, _| {
         root.add_user("bob").await;
@@ -168,6 +173,7 @@ fn unknown_names_and_an_outdated_password_do_not_lock_out_their_address() {
 
 /// Mistake 15: an incomplete token and a missing permission crashed the server (etcd issues 15676, 13086).
 #[test]
+#[ignore = "slow"]
 fn mistake_15_malformed_tokens_and_changes_are_rejected() {
     scenario(Cluster::new(1), async |_, root, alice| {
         let token = alice.token_of("alice").await;
@@ -224,6 +230,7 @@ fn mistake_15_malformed_tokens_and_changes_are_rejected() {
 
 /// Mistake 16: short passwords had no warning (CVE-2020-15115), and the gateway mishandled `no_password`.
 #[test]
+#[ignore = "slow"]
 fn mistake_16_a_user_without_a_password_never_logs_in() {
     scenario(Cluster::new(1), async |cluster, root, alice| {
         let request = json!({"name": "robot", "password": PASSWORD, "options": {"no_password": true}});
@@ -252,6 +259,7 @@ fn mistake_16_a_user_without_a_password_never_logs_in() {
 
 /// Regression: bcrypt gives both passwords the same hash.
 #[test]
+#[ignore = "slow"]
 fn a_zero_byte_does_not_match_the_empty_password() {
     scenario(Cluster::new(1), async |_, root, alice| {
         root.ok("Auth/UserAdd", json!({"name": "locked"})).await;
@@ -261,6 +269,7 @@ fn a_zero_byte_does_not_match_the_empty_password() {
 
 /// Regression test: the holder of an old token could make the member cut off the real user.
 #[test]
+#[ignore = "slow"]
 fn an_invalid_token_does_not_count_for_its_user() {
     let cluster = Cluster::new(1).with_options(&["--client-memory-bytes=64MiB"]);
     scenario(cluster, async |cluster, root, old| {

@@ -8,6 +8,7 @@ use super::scenario;
 use super::session::{DENIED, OK, verdict};
 
 #[test]
+#[ignore = "needs root"]
 fn an_isolated_follower_serves_only_stale_reads_by_its_old_permissions() {
     let network = Network::new(3, &[]).unwrap();
     let tested = network.inside(|| {

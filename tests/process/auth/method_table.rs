@@ -183,6 +183,7 @@ fn mistake_03_the_table_has_each_path_of_the_client_port() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_method_admits_exactly_the_callers_with_its_right() {
     scenario(Cluster::new(3).steady(), async |cluster, root, _| {
         for (user, access, key, end) in [

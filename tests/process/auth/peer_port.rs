@@ -55,6 +55,7 @@ async fn enable_authentication(root: &Session) -> Result<(), Status> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_member_gets_in_but_neither_a_stranger_nor_a_user_with_a_certificate() {
     for cluster in [with_defaults(2).steady(), Cluster::new(2).steady()] {
         scenario(cluster, async |cluster, root, _| {
@@ -105,6 +106,7 @@ fn enabling_authentication_ends_the_connections_of_strangers() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_that_has_missed_auth_enable_serves_no_stranger() {
     for cluster in [with_defaults(3), Cluster::new(3)] {
         let mut cluster = cluster.start_and_serve();
@@ -127,6 +129,7 @@ fn a_member_that_has_missed_auth_enable_serves_no_stranger() {
 
 /// Regression: the member took the other program for a member of 0.5, which proves nothing.
 #[test]
+#[ignore = "slow"]
 fn another_program_on_the_port_of_a_stopped_member_opens_no_peer_port() {
     let mut cluster = with_defaults(3).start_and_serve();
     block_on(async {
@@ -153,6 +156,7 @@ fn another_program_on_the_port_of_a_stopped_member_opens_no_peer_port() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn members_with_different_secrets_work_but_cannot_enable_authentication() {
     let mut cluster = with_defaults(3);
     for node in &mut cluster.nodes {
@@ -173,6 +177,7 @@ fn members_with_different_secrets_work_but_cannot_enable_authentication() {
 
 /// Regression: a deleted user paused GC on a member that had missed the deletion.
 #[test]
+#[ignore = "slow"]
 fn without_a_leader_a_member_shows_its_state_but_cannot_be_changed() {
     scenario(with_defaults(2), async |cluster, root, _| {
         let root = root.at(&cluster.nodes[0]);

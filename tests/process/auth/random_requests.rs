@@ -369,6 +369,7 @@ pub fn compare_with_model(cluster: Cluster, seed: u64) -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn random_requests_follow_the_model() {
     let seed = random::seed("random_requests_follow_the_model", 50);
     compare_with_model(Cluster::new(1), seed).unwrap_or_else(|violation| panic!("{violation}"));

@@ -29,6 +29,7 @@ async fn assert_equal_replicas(cluster: &Cluster) {
 
 /// Mistake 9: permissions were not loaded after a start (etcd issue 14571), and leases leaked (13205).
 #[test]
+#[ignore = "slow"]
 fn mistake_09_a_restart_keeps_users_and_permissions() {
     scenario(Cluster::new(1), async |cluster, root, alice| {
         let hash = async || {
@@ -95,12 +96,14 @@ pub fn snapshot_has_users(cluster: Cluster) -> bool {
 
 /// Mistake 9: permissions were not loaded after a snapshot, so replicas diverged (etcd issue 14409).
 #[test]
+#[ignore = "slow"]
 fn mistake_09_a_snapshot_replaces_users_and_permissions() {
     assert!(snapshot_has_users(Cluster::new(3)));
 }
 
 /// Mistake 18: a promotion through a follower failed (etcd issue 20874), and `Bearer ` was refused (21929).
 #[test]
+#[ignore = "slow"]
 fn mistake_18_a_follower_accepts_each_form_of_a_token_and_forwards_a_promotion() {
     scenario(Cluster::new(2).steady(), async |cluster, root, _| {
         cluster.wait_caught_up().await;
@@ -132,6 +135,7 @@ fn mistake_18_a_follower_accepts_each_form_of_a_token_and_forwards_a_promotion()
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lagging_follower_decides_by_the_current_permissions() {
     scenario(Cluster::new(3).steady(), async |cluster, root, alice| {
         cluster.wait_caught_up().await;
@@ -178,6 +182,7 @@ async fn write_until_denied(session: &Session, key: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_write_takes_effect_after_a_revocation() {
     scenario(Cluster::new(3).steady(), async |cluster, root, alice| {
         cluster.wait_caught_up().await;
@@ -206,6 +211,7 @@ fn no_write_takes_effect_after_a_revocation() {
 
 /// Regression test: a new member accepted the calls of root from each client until it knew its leader.
 #[test]
+#[ignore = "slow"]
 fn a_new_member_refuses_the_calls_of_root_until_it_has_the_users() {
     let mut cluster = Cluster::serving(1);
     let at = cluster.describe_joiner();

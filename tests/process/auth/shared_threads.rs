@@ -12,6 +12,7 @@ use super::session::{OK, encode};
 
 /// Regression: keep-alives waited for a reader thread, and their leases expired.
 #[test]
+#[ignore = "slow"]
 fn keep_alives_and_other_users_overtake_the_reads_of_many_connections() {
     scenario(
         Cluster::new(1).with_options(&["--max-txn-ops=10000"]),

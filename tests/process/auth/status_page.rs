@@ -47,6 +47,7 @@ async fn wait_page(session: &Session, path: &str, texts: &[&str], hidden: &[&str
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_section_needs_the_permission_of_its_call_until_it_is_revoked() {
     scenario(Cluster::new(1), async |cluster, root, _| {
         root.put("a/own", 0).await;
@@ -88,6 +89,7 @@ fn each_section_needs_the_permission_of_its_call_until_it_is_revoked() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_login_works_without_a_majority_and_refreshes_add_no_audit_lines() {
     scenario(audited(Cluster::new(2).steady()), async |cluster, root, _| {
         root.put("a/own", 0).await;
@@ -130,6 +132,7 @@ fn a_login_works_without_a_majority_and_refreshes_add_no_audit_lines() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn names_of_keys_users_certificates_and_addresses_are_escaped() {
     scenario(Cluster::new(1), async |cluster, root, _| {
         root.put("\"><evil-prefix>/key", 0).await;

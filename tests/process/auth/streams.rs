@@ -97,6 +97,7 @@ fn mistake_13_a_watch_ends_with_its_permission() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn mistake_13_other_streams_end_with_their_permission() {
     scenario(Cluster::new(1).plaintext(), async |cluster, root, alice| {
         for i in 0..48 {

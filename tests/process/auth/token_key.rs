@@ -21,6 +21,7 @@ fn kvctl(node: &Node, args: &[&str]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backup_has_no_key_and_a_new_key_ends_all_tokens() {
     scenario(Cluster::new(3).steady(), async |cluster, root, alice| {
         let leader = cluster.leader().await;
@@ -65,6 +66,7 @@ fn an_option_opens_only_the_status_and_the_list_of_members() {
 
 /// Regression: a login failed as if its password was wrong.
 #[test]
+#[ignore = "slow"]
 fn a_login_succeeds_while_the_key_changes() {
     scenario(Cluster::new(1), async |cluster, root, _| {
         root.ok("Auth/UserAdd", super::session::hashed_user("slow", 10))

@@ -20,6 +20,7 @@ fn refusals(target: &Target) -> [String; 3] {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_bad_file_is_refused_with_its_name_and_offset() {
     let mut rng = random::rng(random::seed("a_bad_file_is_refused", 1), 0);
     let cluster = Cluster::serving(1);

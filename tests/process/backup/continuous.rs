@@ -14,6 +14,7 @@ use crate::harness::load::Ledger;
 use crate::operations::monitoring::metric;
 
 #[test]
+#[ignore = "slow"]
 fn the_chain_survives_the_loss_of_each_member_and_of_the_backup() {
     let mut cluster = Cluster::serving(3);
     let target = Target::new(&cluster, "backup");
@@ -42,6 +43,7 @@ fn the_chain_survives_the_loss_of_each_member_and_of_the_backup() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_purged_log_is_reported_as_a_gap() {
     let cluster = Cluster::serving(1);
     let target = Target::new(&cluster, "backup");
@@ -71,6 +73,7 @@ fn a_purged_log_is_reported_as_a_gap() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_files_that_the_retention_does_not_need_are_deleted() {
     let cluster = Cluster::serving(1);
     let target = Target::new(&cluster, "backup/");
@@ -98,6 +101,7 @@ fn only_files_that_the_retention_does_not_need_are_deleted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn another_cluster_writes_to_a_target_only_after_it_has_adopted_it() {
     let empty = Cluster::serving(1);
     let target = copy_golden(&empty);
@@ -121,6 +125,7 @@ fn another_cluster_writes_to_a_target_only_after_it_has_adopted_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_deep_check_compares_a_state_hash_after_the_last_snapshot() {
     let cluster = Cluster::serving(1);
     let target = Target::new(&cluster, "backup");
@@ -160,6 +165,7 @@ fn the_deep_check_compares_a_state_hash_after_the_last_snapshot() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_jump_of_all_clocks_deletes_no_file_and_hides_no_state() {
     let mut cluster = Cluster::new(1);
     let clock = attach_clock(&mut cluster);
@@ -188,6 +194,7 @@ fn a_jump_of_all_clocks_deletes_no_file_and_hides_no_state() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backup_whose_snapshot_vanishes_or_is_truncated_writes_another_one() {
     let cluster = Cluster::new(1).plaintext().start_and_serve();
     let mut target = Target::new(&cluster, "backup");

@@ -114,6 +114,7 @@ fn crash_at_steps(test: &str, scenario: impl AsyncFn(&mut Crash)) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_crash_of_save_leaves_a_complete_backup_or_none() {
     let cluster = Cluster::serving(1);
     // More than one part of an upload.
@@ -155,6 +156,7 @@ async fn assert_continues(target: &Target, cluster: &Cluster, had_snapshot: bool
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_crash_of_a_new_chain_leaves_no_bad_file() {
     let cluster = Cluster::serving(1);
     crash_at_steps("a_crash_of_a_new_chain", async |crash| {
@@ -169,6 +171,7 @@ fn a_crash_of_a_new_chain_leaves_no_bad_file() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_crash_while_old_files_are_deleted_breaks_no_chain() {
     let cluster = Cluster::serving(1);
     let chain = Target::new(&cluster, "chain");
@@ -250,6 +253,7 @@ async fn assert_refused_or_complete(cluster: &mut Cluster) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_crash_of_a_restore_never_serves_a_part() {
     crash_at_steps("a_crash_of_a_restore", async |crash| {
         crash_restore(crash, 1, "leader changed").await
@@ -257,6 +261,7 @@ fn a_crash_of_a_restore_never_serves_a_part() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_crash_of_three_members_does_not_end_their_restore() {
     crash_at_steps("a_crash_of_three_members", async |crash| {
         crash_restore(crash, 3, "sending a snapshot").await

@@ -117,6 +117,7 @@ async fn write_chain(root: &Session, target: &Target) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_golden_files_restore_their_known_content() {
     let scratch = Cluster::new(1);
     let target = copy_golden(&scratch);
@@ -151,6 +152,7 @@ fn write_golden_files() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_backup_needs_root_is_private_and_has_the_whole_state() {
     scenario(Cluster::new(1), async |cluster, root, alice| {
         let as_user = |path, user: &str| {

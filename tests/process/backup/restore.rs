@@ -14,6 +14,7 @@ use crate::harness::load::assert_same_on_every_node;
 use crate::harness::membership::{wait_logged, wipe};
 
 #[test]
+#[ignore = "slow"]
 fn three_members_restore_to_the_end_to_a_revision_and_to_a_time() {
     let mut source = Cluster::serving(1);
     let target = Target::new(&source, "backup");
@@ -89,11 +90,13 @@ pub fn cancels_old_watch(cluster: Cluster) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_restore_cancels_old_watches() {
     assert!(cancels_old_watch(Cluster::new(3)));
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_second_restore_and_a_recovery_cancel_old_watches() {
     let scratch = Cluster::new(1);
     let target = copy_golden(&scratch);
@@ -113,6 +116,7 @@ fn a_second_restore_and_a_recovery_cancel_old_watches() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_with_data_keeps_it_and_refuses_other_restore_options() {
     let mut unrestored = Cluster::serving(1);
     let target = copy_golden(&unrestored);
@@ -153,6 +157,7 @@ fn a_member_with_data_keeps_it_and_refuses_other_restore_options() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_option_on_another_member_than_the_first_creates_no_empty_cluster() {
     let mut cluster = Cluster::new(3);
     let option = copy_golden(&cluster).restore_option();

@@ -115,6 +115,7 @@ impl Drop for SeaweedFs {
 }
 
 #[test]
+#[ignore = "needs SeaweedFS"]
 fn all_commands_work_with_a_bucket() {
     let cluster = Cluster::serving(1);
     let s3 = SeaweedFs::new(&cluster);

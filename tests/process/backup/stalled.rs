@@ -60,6 +60,7 @@ async fn serve_behind_relay(cluster: &mut Cluster) -> (Target, mpsc::UnboundedRe
 
 /// Regression: the limit applied only to the snapshots of Raft.
 #[test]
+#[ignore = "slow"]
 fn a_backup_obeys_the_configured_rate() {
     let mut cluster = Cluster::new(1);
     cluster.nodes[0]
@@ -78,6 +79,7 @@ fn a_backup_obeys_the_configured_rate() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_snapshot_and_the_log_continue_after_lost_connections() {
     let mut cluster = Cluster::new(1);
     block_on(async {
@@ -119,6 +121,7 @@ async fn overwrite_without_rejection(node: &Node) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_backup_that_stalls_in_the_log_fails_no_write() {
     let (mut cluster, _disk) = on_small_disk();
     cluster = cluster.start_and_serve();
@@ -138,6 +141,7 @@ fn a_backup_that_stalls_in_the_log_fails_no_write() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_backup_that_stalls_in_a_snapshot_fails_no_write() {
     let (mut cluster, _disk) = on_small_disk();
     block_on(async {
@@ -159,6 +163,7 @@ fn a_backup_that_stalls_in_a_snapshot_fails_no_write() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_stalled_snapshot_for_etcd_fails_no_write() {
     let (mut cluster, _disk) = on_small_disk();
     cluster = cluster.plaintext().start_and_serve();

@@ -71,6 +71,7 @@ async fn defrag(node: &Node) {
 
 /// All garbage is in the active log segment, and in a bucket that the compaction covers in part.
 #[test]
+#[ignore = "slow"]
 fn a_physical_compaction_frees_the_called_member_and_defrag_the_others() {
     let mut cluster = manual(3).start_and_serve();
     block_on(async {
@@ -109,6 +110,7 @@ fn a_physical_compaction_frees_the_called_member_and_defrag_the_others() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_log_stays_for_a_dead_member_until_it_returns() {
     let mut cluster = manual(3).start_and_serve();
     block_on(async {
@@ -127,6 +129,7 @@ fn the_log_stays_for_a_dead_member_until_it_returns() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_open_scan_keeps_its_values_and_little_garbage_is_not_copied() {
     let cluster = manual(1).start_and_serve();
     let node = &cluster.nodes[0];
@@ -156,6 +159,7 @@ fn an_open_scan_keeps_its_values_and_little_garbage_is_not_copied() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn concurrent_calls_end_while_clients_write() {
     let mut cluster = with_small_segments(Cluster::new(1), &["--space-floor-bytes=8MiB"]).start_and_serve();
     block_on(async {
@@ -173,6 +177,7 @@ fn concurrent_calls_end_while_clients_write() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn paused_gc_is_an_error_and_a_timeout_does_not_stop_the_work() {
     let cluster = manual(1).start_and_serve();
     let node = &cluster.nodes[0];
@@ -193,6 +198,7 @@ fn paused_gc_is_an_error_and_a_timeout_does_not_stop_the_work() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_index_shrinks_after_a_delete_of_inline_values() {
     let cluster = manual(1).start_and_serve();
     let node = &cluster.nodes[0];
@@ -228,6 +234,7 @@ fn the_index_shrinks_after_a_delete_of_inline_values() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn compact_defrag_and_disarm_end_a_lack_of_space() {
     let mut cluster = manual(1).with_options(&["--disk-reserve-bytes=16MiB", "--admission-timeout=300ms"]);
     let disk = LoopDisk::new(cluster.root(), "disk", 160).unwrap();

@@ -368,6 +368,7 @@ fn start(disk_mib: u64) -> (Cluster, LoopDisk) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_is_never_a_dead_end() {
     let draw = Draw::new(random::seed("a_full_disk_is_never_a_dead_end", 1));
     println!("{draw:?}");
@@ -394,6 +395,7 @@ fn a_full_disk_is_never_a_dead_end() {
 
 /// Regression: a start judged the free space before it removed the outputs of failed GC jobs.
 #[test]
+#[ignore = "needs root"]
 fn a_start_removes_leftovers_and_the_status_names_other_files() {
     let (mut cluster, disk) = start(1024);
     block_on(async {
@@ -429,6 +431,7 @@ fn a_start_removes_leftovers_and_the_status_names_other_files() {
 
 /// Other files leave less space than one segment needs, as on a small volume that 0.4.0 has filled.
 #[test]
+#[ignore = "needs root"]
 fn the_status_says_how_much_space_a_job_lacks() {
     let (cluster, disk) = start(4096);
     block_on(async {

@@ -25,6 +25,7 @@ const KILLS: usize = 6;
 const HOT_KEYS: usize = 100;
 
 #[test]
+#[ignore = "slow"]
 fn gc_under_kills_loses_nothing() {
     let seed = random::seed("gc_under_kills_loses_nothing", 21);
     let mut rng = random::rng(seed, 0);
@@ -83,6 +84,7 @@ fn gc_under_kills_loses_nothing() {
 
 /// Gc runs never on one node, automatically on another one, and continuously on the third.
 #[test]
+#[ignore = "slow"]
 fn nodes_with_different_gc_settings_stay_equal() {
     let seed = random::seed("nodes_with_different_gc_settings_stay_equal", 25);
     let mut rng = random::rng(seed, 0);
@@ -184,11 +186,13 @@ fn one_lags(name: &str, default_seed: u64, bound: &str, by_snapshot: bool) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_that_lags_finds_its_log() {
     one_lags("a_member_that_lags_finds_its_log", 22, "1GiB", false);
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_that_lags_beyond_the_bound_gets_a_snapshot() {
     one_lags(
         "a_member_that_lags_beyond_the_bound_gets_a_snapshot",
@@ -199,6 +203,7 @@ fn a_member_that_lags_beyond_the_bound_gets_a_snapshot() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_open_scan_keeps_its_files_and_gives_them_back() {
     let seed = random::seed("an_open_scan_keeps_its_files_and_gives_them_back", 24);
     let mut cluster = with_small_segments(Cluster::new(3), &[SHORT_HISTORY]).steady();
@@ -237,6 +242,7 @@ fn an_open_scan_keeps_its_files_and_gives_them_back() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn new_keys_are_sorted_only_after_a_scan_or_on_request() {
     let options = [SHORT_HISTORY, "--space-floor-bytes=8MiB"];
     let mut cluster = with_small_segments(Cluster::new(1), &options);
@@ -275,6 +281,7 @@ fn new_keys_are_sorted_only_after_a_scan_or_on_request() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_members_sort_a_store_beyond_their_memory_without_a_scan() {
     // Each member has a thousandth of the memory of this machine.
     let options = [SHORT_HISTORY, "--machine-nodes=1000"];
@@ -309,6 +316,7 @@ fn all_members_sort_a_store_beyond_their_memory_without_a_scan() {
 
 /// Regression: up to 128 MiB in the active log segment stayed unsorted, and kept their garbage.
 #[test]
+#[ignore = "slow"]
 fn a_requested_run_includes_the_active_log_segment() {
     let mut cluster = Cluster::new(3).with_options(&[SHORT_HISTORY]).start_and_serve();
     block_on(async {
@@ -328,6 +336,7 @@ fn a_requested_run_includes_the_active_log_segment() {
 
 /// Regression: the status reported a failed job until the next request or restart.
 #[test]
+#[ignore = "slow"]
 fn a_successful_job_clears_the_last_error() {
     let cluster = with_small_segments(Cluster::new(1), &[SHORT_HISTORY]).start_and_serve();
     let values = cluster.nodes[0].dir.join("store-1/values");

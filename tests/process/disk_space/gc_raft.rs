@@ -58,6 +58,7 @@ async fn assert_unharmed(cluster: &Cluster, ledger: &Ledger, churn: Load, collec
 }
 
 #[test]
+#[ignore = "slow"]
 fn leaders_change_during_gc() {
     let seed = random::seed("leaders_change_during_gc", 31);
     let mut rng = random::rng(seed, 0);
@@ -144,6 +145,7 @@ async fn overrule_the_leader(cluster: &mut Cluster, churn: &Load) {
 const FILL_KEYS: u64 = 6_000;
 
 #[test]
+#[ignore = "slow"]
 fn followers_catch_up_during_gc() {
     let seed = random::seed("followers_catch_up_during_gc", 32);
     let options = [
@@ -324,6 +326,7 @@ fn a_lagging_follower_catches_up_from_the_log(
 /// Regression test: followers purged entries that another member still needed, and writes waited for a whole
 /// snapshot transfer.
 #[test]
+#[ignore = "slow"]
 fn a_failover_leaves_a_lagging_follower_its_log() {
     let seed = random::seed("a_failover_leaves_a_lagging_follower_its_log", 45);
     a_lagging_follower_catches_up_from_the_log(seed, async |cluster, leader, next| {
@@ -334,6 +337,7 @@ fn a_failover_leaves_a_lagging_follower_its_log() {
 /// Regression: the leader kept all entries after the snapshot for another minute, and stalled writes when
 /// space was short.
 #[test]
+#[ignore = "slow"]
 fn the_leader_keeps_no_log_for_a_removed_receiver_of_a_snapshot() {
     let seed = random::seed("the_leader_keeps_no_log_for_a_removed_receiver_of_a_snapshot", 26);
     let mut cluster =

@@ -51,6 +51,7 @@ async fn wait_limit(conn: &Conn, bytes_max: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn overwrites_keep_history_and_files_within_their_limits() {
     let seed = random::seed("overwrites_keep_history_and_files_within_their_limits", 35);
     let scale = if nezha_seeds::is_complete() { 10 } else { 1 };
@@ -106,6 +107,7 @@ fn overwrites_keep_history_and_files_within_their_limits() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_history_is_shorter_if_a_follower_has_a_small_disk() {
     let seed = random::seed("the_history_is_shorter_if_a_follower_has_a_small_disk", 35);
     let options = ["--space-floor-bytes=8MiB", "--admission-timeout=15s"];
@@ -129,6 +131,7 @@ fn the_history_is_shorter_if_a_follower_has_a_small_disk() {
 /// Regression: the leader dropped the history at once. `gc/src/policy/tests.rs` tests a lasting
 /// shortage.
 #[test]
+#[ignore = "needs root"]
 fn the_history_survives_a_short_lack_of_space_on_one_follower() {
     let seed = random::seed("the_history_survives_a_short_lack_of_space_on_one_follower", 35);
     let mut cluster = with_small_segments(Cluster::new(3).steady(), &[]);

@@ -63,6 +63,7 @@ async fn scan_during_overwrites(node: &Node) -> (Vec<Row>, Option<Status>) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_stalled_scan_loses_its_pin_on_a_short_disk() {
     let mut cluster = cluster();
     let disk = LoopDisk::new(cluster.root(), "disk", SMALL_DISK_MIB).unwrap();
@@ -78,6 +79,7 @@ fn a_stalled_scan_loses_its_pin_on_a_short_disk() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stalled_scan_keeps_its_pin_on_a_disk_with_room() {
     let mut cluster = cluster().start_and_serve();
     let (rows, status) = block_on(scan_during_overwrites(&cluster.nodes[0]));

@@ -20,6 +20,7 @@ const DISK_MIB: u64 = 256;
 /// Regression test: the leader repeated the write for ever without a message, and the cluster acknowledged no
 /// more writes.
 #[test]
+#[ignore = "needs root"]
 fn a_leader_on_a_full_thin_volume_ends_and_another_member_leads() {
     let seed = random::seed("a_leader_on_a_full_thin_volume_ends_and_another_member_leads", 39);
     let mut cluster = Cluster::new(3).steady();
@@ -55,6 +56,7 @@ fn a_leader_on_a_full_thin_volume_ends_and_another_member_leads() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_delays_writes_and_is_reported_once() {
     let seed = random::seed("a_full_disk_delays_writes_and_is_reported_once", 40);
     let mut cluster = Cluster::new(1);

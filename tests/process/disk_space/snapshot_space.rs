@@ -18,6 +18,7 @@ const FREE_BYTES: u64 = 31 << 20;
 const RECEIVER: usize = 2;
 
 #[test]
+#[ignore = "needs root"]
 fn a_receiver_collects_its_garbage_before_a_snapshot() {
     let options = [SHORT_HISTORY, "--disk-reserve-bytes=8MiB"];
     let mut cluster = with_small_segments(Cluster::new(3), &options).steady();

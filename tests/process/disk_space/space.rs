@@ -75,6 +75,7 @@ async fn assert_round(cluster: &Cluster, seed: u64, round: u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn overwrites_stay_below_the_bound() {
     let seed = random::seed("overwrites_stay_below_the_bound", 31);
     let mut cluster = cluster(&[
@@ -154,6 +155,7 @@ async fn gc_status(cluster: &Cluster, i: usize) -> GcStatusResponse {
 }
 
 #[test]
+#[ignore = "slow"]
 fn writes_continue_with_a_warning_while_gc_is_paused() {
     let seed = random::seed("writes_continue_with_a_warning_while_gc_is_paused", 32);
     let mut cluster = cluster(&[SHORT_HISTORY, "--space-floor-bytes", "8MiB"]);
@@ -186,6 +188,7 @@ fn writes_continue_with_a_warning_while_gc_is_paused() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn gc_frees_space_on_an_almost_full_disk() {
     const RESERVE: &str = "48MiB";
     let seed = random::seed("gc_frees_space_on_an_almost_full_disk", 33);
@@ -281,6 +284,7 @@ async fn follower_after_a_round(cluster: &mut Cluster, seed: u64) -> usize {
 
 /// A purge flushes the index. Without space it must wait. Regression test: it ended the process.
 #[test]
+#[ignore = "needs root"]
 fn a_purge_waits_for_space() {
     let seed = random::seed("a_purge_waits_for_space", 35);
     let mut cluster = cluster(&["--disk-reserve-bytes", "48MiB"]);
@@ -324,6 +328,7 @@ fn a_purge_waits_for_space() {
 /// Regression test: the cluster rejected all writes while the leader's disk was full, although other members
 /// had free space.
 #[test]
+#[ignore = "needs root"]
 fn a_leader_with_a_full_disk_transfers_leadership() {
     let seed = random::seed("a_leader_with_a_full_disk_transfers_leadership", 36);
     let mut cluster = cluster(&["--disk-reserve-bytes", "48MiB"]);
@@ -371,6 +376,7 @@ fn a_leader_with_a_full_disk_transfers_leadership() {
 /// A member whose disk is full for another reason lags behind but keeps running. The others continue without
 /// it.
 #[test]
+#[ignore = "needs root"]
 fn a_follower_with_a_full_disk_lags_and_catches_up() {
     let seed = random::seed("a_follower_with_a_full_disk_lags_and_catches_up", 34);
     let mut cluster = cluster(&["--disk-reserve-bytes", "48MiB"]);
@@ -398,6 +404,7 @@ fn a_follower_with_a_full_disk_lags_and_catches_up() {
 /// Regression test: followers kept the whole log for a dead member until their disks were full of garbage,
 /// and the cluster lost its majority.
 #[test]
+#[ignore = "needs root"]
 fn log_for_a_dead_member_does_not_fill_the_disks_of_the_others() {
     let seed = random::seed("log_for_a_dead_member_does_not_fill_the_disks_of_the_others", 38);
     let mut cluster = cluster(&[]);
@@ -421,6 +428,7 @@ fn log_for_a_dead_member_does_not_fill_the_disks_of_the_others() {
 
 /// Regression test: the node rejected deletes as well, and only a restart with a smaller reserve helped.
 #[test]
+#[ignore = "needs root"]
 fn a_disk_full_of_live_data_is_freed_by_deletes() {
     let seed = random::seed("a_disk_full_of_live_data_is_freed_by_deletes", 37);
     let mut cluster = Cluster::new(1);
@@ -478,6 +486,7 @@ async fn leave(cluster: &Cluster, disks: &[LoopDisk], i: usize, left: u64) -> Pa
 /// Regression test: only the free space before a put was checked, and only on the leader. A large put filled
 /// the disk, and blocked the log and all deletes.
 #[test]
+#[ignore = "needs root"]
 fn large_puts_leave_the_space_for_gc_and_deletes_on_every_member() {
     let mut cluster = cluster(&["--disk-reserve-bytes", "8MiB"]);
     let disks = on_disks(&mut cluster, 128);
@@ -533,6 +542,7 @@ fn large_puts_leave_the_space_for_gc_and_deletes_on_every_member() {
 /// keep running: it votes and follows, and it purges and receives entries as soon as there is space.
 /// `src/raft/log/wait_for_space/tests.rs` tests the part of RocksDB.
 #[test]
+#[ignore = "needs root"]
 fn a_disk_without_a_byte_left_stops_no_member() {
     let seed = random::seed("a_disk_without_a_byte_left_stops_no_member", 38);
     let mut cluster = cluster(&["--disk-reserve-bytes", "48MiB"]);

@@ -94,6 +94,7 @@ pub fn fault_after_cut(program: PathBuf, env: &[(String, String)], seed: u64) ->
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_flush_never_passes_the_log() {
     let seed = random::seed("a_flush_never_passes_the_log", 15);
     assert_eq!(fault_after_cut(kvd(), &[], seed), None);

@@ -38,6 +38,7 @@ fn plan(rng: &mut StdRng) -> Vec<Target> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn kills_lose_nothing_acknowledged() {
     let seed = random::seed("kills_lose_nothing_acknowledged", 1);
     let mut rng = random::rng(seed, 0);

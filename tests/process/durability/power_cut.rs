@@ -22,6 +22,7 @@ use crate::harness::random;
 const CUTS: u64 = 3;
 
 #[test]
+#[ignore = "needs root"]
 fn power_cuts_lose_nothing_acknowledged() {
     let seed = random::seed("power_cuts_lose_nothing_acknowledged", 7);
     let mut rng = random::rng(seed, 0);

@@ -18,6 +18,7 @@ use crate::harness::load::Ledger;
 use crate::harness::random;
 
 #[test]
+#[ignore = "slow"]
 fn rolling_restart_by_sigterm() {
     let seed = random::seed("rolling_restart_by_sigterm", 2);
     let mut cluster = Cluster::serving_steadily(3);
@@ -82,6 +83,7 @@ async fn call_until(conn: Conn, is_done: Arc<AtomicBool>) -> Result<(), Status> 
 /// Regression: followers passed the error STOPPING of the leader on to their clients, and openraft logged
 /// errors after its stop.
 #[test]
+#[ignore = "slow"]
 fn a_planned_stop_fails_no_call_to_another_member_and_logs_no_error() {
     const ROWS: usize = 16;
     let mut cluster = Cluster::serving_steadily(3);
@@ -129,6 +131,7 @@ fn a_planned_stop_fails_no_call_to_another_member_and_logs_no_error() {
 
 /// Regression: the last member waited for its pending writes until the shutdown timeout.
 #[test]
+#[ignore = "slow"]
 fn a_leader_without_a_majority_stops_before_its_shutdown_timeout() {
     let timeout = 5 * STOP_PATIENCE;
     let mut cluster = Cluster::new(2)
@@ -148,6 +151,7 @@ fn a_leader_without_a_majority_stops_before_its_shutdown_timeout() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn signals_stop_a_node_in_order_or_leave_it_running() {
     let mut cluster = Cluster::serving(1);
     for signal in [Signal::TERM, Signal::INT, Signal::QUIT] {

@@ -11,6 +11,7 @@ use crate::harness::random;
 const SYNC_FAILED: i32 = 11;
 
 #[test]
+#[ignore = "needs root"]
 fn a_failed_fdatasync_stops_the_node_and_no_other() {
     let seed = random::seed("a_failed_fdatasync_stops_the_node_and_no_other", 9);
     let mut cluster = Cluster::serving(3);

@@ -87,6 +87,7 @@ pub fn early_acknowledgements(program: PathBuf, env: &[(String, String)], seed: 
 }
 
 #[test]
+#[ignore = "needs root"]
 fn acknowledgements_follow_the_fdatasync_of_two_nodes() {
     let early = early_acknowledgements(nezha_jepsen::cluster::programs::kvd(), &[], 8);
     assert!(early.is_empty(), "{early:#?}");

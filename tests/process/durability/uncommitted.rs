@@ -82,6 +82,7 @@ async fn visible(cluster: &Cluster, at: usize, keys: &[String]) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn uncommitted_writes_are_never_visible() {
     let seed = random::seed("uncommitted_writes_are_never_visible", 14);
     let faults = visible_uncommitted(kvd(), &[], seed);

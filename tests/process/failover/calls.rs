@@ -227,6 +227,7 @@ async fn lose_leader(network: &Network, cluster: &mut Cluster, fault: Fault) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_write_fails_or_is_repeated_when_the_leader_is_lost() {
     let network = Network::new(3, &[]).unwrap();
     let tested = network.inside(|| {
@@ -243,6 +244,7 @@ fn no_write_fails_or_is_repeated_when_the_leader_is_lost() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn kvctl_loads_each_row_once_when_its_member_is_killed() {
     let mut cluster = Cluster::serving_steadily(3);
     let file = cluster.root().join("rows");

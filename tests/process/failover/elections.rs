@@ -12,6 +12,7 @@ use crate::harness::random::value_of;
 
 /// Regression: a candidate discarded each vote that took longer than 250 ms.
 #[test]
+#[ignore = "needs root"]
 fn members_with_slow_disks_elect_a_leader() {
     let mut cluster = Cluster::new(3).start_and_serve();
     block_on(async {
@@ -27,6 +28,7 @@ fn members_with_slow_disks_elect_a_leader() {
 
 /// Regression: a leader discarded each response that took longer than 3/4 of the heartbeat interval.
 #[test]
+#[ignore = "needs root"]
 fn an_idle_leader_stays_if_round_trips_exceed_the_heartbeat_interval() {
     let network = Network::new(3, &[PEER_PORT]).unwrap();
     let tested = network.inside(|| {
@@ -51,6 +53,7 @@ fn an_idle_leader_stays_if_round_trips_exceed_the_heartbeat_interval() {
 
 /// Regression: calls failed after 200 ms, long before the election.
 #[test]
+#[ignore = "needs root"]
 fn calls_wait_for_the_election_if_the_address_of_the_dead_leader_is_unreachable() {
     let network = Network::new(3, &[]).unwrap();
     let tested = network.inside(|| {
@@ -77,6 +80,7 @@ fn calls_wait_for_the_election_if_the_address_of_the_dead_leader_is_unreachable(
 
 /// The responses of a successor that catches up confirm the old leader, which refuses writes meanwhile.
 #[test]
+#[ignore = "needs root"]
 fn a_transfer_to_a_lagging_voter_does_not_stop_writes_until_it_has_caught_up() {
     let network = Network::new(3, &[PEER_PORT]).unwrap();
     let tested = network.inside(|| {

@@ -15,6 +15,7 @@ pub async fn term(cluster: &Cluster, i: usize) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_dead_leader_is_replaced_before_the_election_timeout() {
     // The timeout exceeds that of the put.
     let mut cluster = Cluster::new(5)
@@ -60,6 +61,7 @@ pub fn is_deposed_by_firewall(prepare: impl FnOnce(Cluster) -> Cluster + Send) -
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_minority_behind_a_firewall_does_not_depose_the_leader() {
     assert!(!is_deposed_by_firewall(|cluster| cluster));
 }
@@ -71,6 +73,7 @@ pub fn delay_syncs(cluster: &mut Cluster, i: usize, delay: &str) -> Tracer {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_leader_whose_disk_hangs_transfers_leadership_and_is_not_ready() {
     let mut cluster = Cluster::new(3);
     let metrics = Vec::from_iter(
@@ -105,6 +108,7 @@ fn a_leader_whose_disk_hangs_transfers_leadership_and_is_not_ready() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_slow_leader_transfers_leadership_only_to_a_faster_disk() {
     // A disk counts as slow after two election timeouts.
     let mut cluster = Cluster::new(3)
@@ -140,6 +144,7 @@ fn a_slow_leader_transfers_leadership_only_to_a_faster_disk() {
 
 /// Regression: openraft postponed the purge, so that gc freed no space and writes stalled.
 #[test]
+#[ignore = "needs root"]
 fn a_follower_whose_disk_hangs_does_not_block_a_purge() {
     let mut cluster = Cluster::serving_steadily(3);
     block_on(async {

@@ -20,6 +20,7 @@ async fn wait_report(cluster: &Cluster, i: usize, texts: &[&str]) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_leader_with_a_closed_port_is_replaced_and_reported() {
     let network = Network::new(3, &[]).unwrap();
     let nft = |member, rules: &str| {

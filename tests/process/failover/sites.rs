@@ -77,6 +77,7 @@ async fn lose_sites(cluster: &mut Cluster) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_tie_breaker_leads_only_if_it_must_and_a_standby_takes_over() {
     let network = Network::new(4, &[CLIENT_PORT, PEER_PORT]).unwrap();
     for (from, to) in (0..16)

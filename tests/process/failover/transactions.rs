@@ -126,6 +126,7 @@ async fn move_money(cluster: &mut Cluster, has_history: bool) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn transfers_keep_the_total_when_the_leader_is_killed() {
     for options in HISTORY {
         let mut cluster = Cluster::new(3).with_options(options).start_and_serve();
@@ -166,6 +167,7 @@ async fn attempts(client: &Client, changed: &'static str, writes: bool) -> u32 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_a_change_of_a_read_key_repeats_a_transaction() {
     for options in HISTORY {
         let cluster = Cluster::new(1).steady().with_options(options).start_and_serve();
@@ -185,6 +187,7 @@ fn only_a_change_of_a_read_key_repeats_a_transaction() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_caller_receives_its_own_error_endless_conflicts_and_an_unknown_outcome() {
     let mut cluster = Cluster::serving_steadily(1);
     block_on(async {

@@ -135,6 +135,7 @@ async fn resolve_call<A: Message + Default>(
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_late_copy_is_refused_and_apply_ignores_ids() {
     let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -186,6 +187,7 @@ fn a_late_copy_is_refused_and_apply_ignores_ids() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn any_member_returns_the_lost_response_of_a_batch_or_a_range_delete() {
     let cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -238,6 +240,7 @@ fn any_member_returns_the_lost_response_of_a_batch_or_a_range_delete() {
 
 /// Apply refuses the first attempt, because the compared value has changed since the leader has read it.
 #[test]
+#[ignore = "slow"]
 fn a_transaction_with_several_attempts_has_the_outcome_of_the_last_one() {
     const METHOD: &str = "/etcdserverpb.KV/Txn";
     let mut cluster = Cluster::new(3)
@@ -305,6 +308,7 @@ fn a_transaction_with_several_attempts_has_the_outcome_of_the_last_one() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_write_whose_response_fails_is_not_repeated() {
     let mut cluster = Cluster::serving(1);
     block_on(async {

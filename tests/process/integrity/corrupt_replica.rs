@@ -109,6 +109,7 @@ fn start() -> Cluster {
 }
 
 #[test]
+#[ignore = "slow"]
 fn gc_and_reads_start_repairs() {
     let seed = seed("gc_and_reads_start_repairs", 32);
     let mut cluster = start();
@@ -129,6 +130,7 @@ fn gc_and_reads_start_repairs() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_corrupt_replica_copies_no_corruption_and_can_be_replaced() {
     let seed = seed("a_corrupt_replica_copies_no_corruption_and_can_be_replaced", 32);
     let mut cluster = start();

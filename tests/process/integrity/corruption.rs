@@ -178,6 +178,7 @@ pub fn value(seed: u64, key: &str) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_flipped_bit_is_named_and_never_served() {
     let seed = seed("a_flipped_bit_is_named_and_never_served", 12);
     let mut cluster = filled(seed, |_| {});

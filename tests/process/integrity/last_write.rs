@@ -17,6 +17,7 @@ use crate::integrity::corruption::{active_log, find, log_files, wait_for_log};
 const DATA_CORRUPT: i32 = 12;
 
 #[test]
+#[ignore = "slow"]
 fn a_member_with_a_corrupt_last_write_does_not_start() {
     let mut cluster = Cluster::serving(3);
     let leader = block_on(cluster.leader());
@@ -59,6 +60,7 @@ fn a_member_with_a_corrupt_last_write_does_not_start() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_whose_disk_has_lost_the_end_of_its_log_does_not_start() {
     let mut cluster = Cluster::serving(1);
     let node = &mut cluster.nodes[0];
@@ -104,6 +106,7 @@ fn is_marked(segment: SegmentId, bytes: &[u8], value: &[u8]) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_only_member_opens_the_rest_if_the_operator_accepts_the_loss() {
     // After a stop, the index has the write, and after a kill it has not. A disk can also lose the end.
     for (is_stopped, is_cut) in [(false, false), (true, false), (true, true)] {

@@ -58,6 +58,7 @@ async fn assert_no_transfer(cluster: &Cluster, to: usize, why: &str) {
 
 /// Regression: the wrong member cleared its mark as the leader, and the correct members were reported.
 #[test]
+#[ignore = "slow"]
 fn a_member_in_the_minority_neither_leads_nor_serves_reads() {
     block_on(async {
         let mut cluster = start_with_planted_bug().await;
@@ -147,6 +148,7 @@ fn a_member_in_the_minority_neither_leads_nor_serves_reads() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_marked_leader_hands_over_and_only_a_comparison_of_values_clears_its_mark() {
     let mut cluster = Cluster::new(3).steady().start_and_serve();
     block_on(async {
@@ -192,6 +194,7 @@ fn a_marked_leader_hands_over_and_only_a_comparison_of_values_clears_its_mark() 
 
 /// Regression: only the follower was reported, although the leader may be wrong.
 #[test]
+#[ignore = "slow"]
 fn without_a_majority_all_members_are_reported() {
     block_on(async {
         let mut cluster = start_with_planted_bug().await;
@@ -217,6 +220,7 @@ fn without_a_majority_all_members_are_reported() {
 
 /// Regression: reads of the record failed although other members had it.
 #[test]
+#[ignore = "slow"]
 fn a_corrupt_record_is_read_from_others_and_marked_until_it_is_repaired() {
     let seed = seed(
         "a_corrupt_record_is_read_from_others_and_marked_until_it_is_repaired",

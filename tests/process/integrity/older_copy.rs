@@ -41,6 +41,7 @@ async fn value(cluster: &Cluster, i: usize, key: &str) -> Option<String> {
 /// A member with the only live copy of the last write restarts from an older copy, while another member is
 /// down.
 #[test]
+#[ignore = "slow"]
 fn an_older_copy_is_refused_as_often_as_it_is_started() {
     let mut cluster = Cluster::serving(3);
     block_on(async {
@@ -85,6 +86,7 @@ fn an_older_copy_is_refused_as_often_as_it_is_started() {
 /// The copy was taken while kvd ran, as in a snapshot of a virtual machine. It therefore contains the last
 /// start of the member.
 #[test]
+#[ignore = "slow"]
 fn a_copy_of_a_running_member_is_refused() {
     let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -112,6 +114,7 @@ fn a_copy_of_a_running_member_is_refused() {
 
 /// Regression: the others recorded the start of the copy, and refused the original from then on.
 #[test]
+#[ignore = "slow"]
 fn a_copy_cannot_end_the_original() {
     let mut cluster = Cluster::new(3).plaintext().start_and_serve();
     let clone = cluster.describe_joiner();
@@ -159,6 +162,7 @@ fn a_copy_cannot_end_the_original() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_whose_members_were_copied_together_starts_from_the_copies() {
     let mut cluster = Cluster::serving(3);
     block_on(async { cluster.nodes[0].conn().put_surely("a", "1").await });
@@ -207,6 +211,7 @@ async fn lose_a_write(cluster: &mut Cluster) {
 
 /// The member that has the lost write keeps it.
 #[test]
+#[ignore = "slow"]
 fn a_member_does_not_follow_a_leader_that_lacks_a_committed_entry() {
     let mut cluster = Cluster::serving(3);
     block_on(async {
@@ -224,6 +229,7 @@ fn a_member_does_not_follow_a_leader_that_lacks_a_committed_entry() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_removed_member_keeps_the_only_copy_of_a_write_when_it_joins_again() {
     let mut cluster = describe(3, 3).start_and_serve();
     block_on(async {

@@ -44,6 +44,7 @@ async fn assert_same(conn: &Conn, rows: &[GetResponse]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_that_lost_its_majority_starts_again_from_one_member() {
     let mut cluster = Cluster::serving(3);
     block_on(async {
@@ -93,6 +94,7 @@ fn a_cluster_that_lost_its_majority_starts_again_from_one_member() {
 
 /// Regression: a new member received an empty address of the recovered one, and never joined.
 #[test]
+#[ignore = "slow"]
 fn the_first_member_list_after_a_recovery_has_addresses() {
     let mut cluster = Cluster::serving(1);
     let node = &mut cluster.nodes[0];
@@ -118,6 +120,7 @@ fn the_first_member_list_after_a_recovery_has_addresses() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_copied_directory_is_a_backup() {
     let mut cluster = Cluster::serving(3);
     let mut restored = Cluster::new(1);
@@ -154,6 +157,7 @@ fn a_copied_directory_is_a_backup() {
 
 /// Regression test: a failed recovery had already removed the member from its cluster.
 #[test]
+#[ignore = "slow"]
 fn a_directory_that_cannot_be_recovered_stays_a_member() {
     let mut cluster = Cluster::serving(3);
     block_on(async {

@@ -132,6 +132,7 @@ pub async fn wait_intact(cluster: &Cluster, at: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_members_repair_their_records_from_each_other() {
     let seed = seed("all_members_repair_their_records_from_each_other", 1);
     let mut cluster = start(seed, |_| {});
@@ -166,6 +167,7 @@ fn all_members_repair_their_records_from_each_other() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_compressed_record_is_repaired_from_another_member() {
     const KEY: &str = "a compressed key";
     let seed = seed("a_compressed_record_is_repaired_from_another_member", 1);
@@ -206,6 +208,7 @@ fn a_compressed_record_is_repaired_from_another_member() {
 
 /// Regression: a new leader ended at a corrupt entry that all members already had.
 #[test]
+#[ignore = "slow"]
 fn a_new_leader_repairs_its_log() {
     let seed = seed("a_new_leader_repairs_its_log", 1);
     let mut cluster = start(seed, |_| {});
@@ -233,6 +236,7 @@ fn a_new_leader_repairs_its_log() {
 
 /// Regression: the stream to the lagging member blocked the purge, and the leader ended after 30 s.
 #[test]
+#[ignore = "slow"]
 fn a_leader_repairs_an_entry_that_a_lagging_member_needs() {
     let seed = seed("a_leader_repairs_an_entry_that_a_lagging_member_needs", 1);
     let mut cluster = start(seed, |_| {});
@@ -272,6 +276,7 @@ fn a_leader_repairs_an_entry_that_a_lagging_member_needs() {
 
 /// The repair needs a commit, the commit needs the lagging member, and this member needs the purge.
 #[test]
+#[ignore = "slow"]
 fn corrupt_garbage_in_the_active_segment_does_not_block_the_last_follower() {
     let options = ["--log-cache-bytes=1MiB", "--history=off"];
     let mut cluster = Cluster::new(3).steady().with_options(&options).start_and_serve();
@@ -292,6 +297,7 @@ fn corrupt_garbage_in_the_active_segment_does_not_block_the_last_follower() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_with_a_corrupt_identity_replaces_only_data_of_its_cluster() {
     let mut cluster = describe(3, 3).start_and_serve();
     let mut rng = rng(1, 0);
@@ -316,6 +322,7 @@ fn a_member_with_a_corrupt_identity_replaces_only_data_of_its_cluster() {
 
 /// Regression test: the member discarded a signal between its failure and its `exec`.
 #[test]
+#[ignore = "slow"]
 fn a_member_stops_on_a_signal_during_its_automatic_restart() {
     let mut cluster = describe(3, 3).start_and_serve();
     cluster.kill_all();
@@ -327,6 +334,7 @@ fn a_member_stops_on_a_signal_during_its_automatic_restart() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lost_value_is_named_and_a_write_ends_the_problem() {
     let seed = seed("a_lost_value_is_named_and_a_write_ends_the_problem", 1);
     let mut cluster = start(seed, |_| {});
@@ -361,6 +369,7 @@ fn a_lost_value_is_named_and_a_write_ends_the_problem() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_survives_a_flipped_bit_in_any_file() {
     let seed = seed("a_member_survives_a_flipped_bit_in_any_file", 1);
     let mut cluster = start(seed, |cluster| automate(cluster, 3));
@@ -400,6 +409,7 @@ fn a_member_survives_a_flipped_bit_in_any_file() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_replaces_itself_only_while_the_others_are_intact() {
     let seed = seed("a_member_replaces_itself_only_while_the_others_are_intact", 1);
     let mut cluster = start(seed, |cluster| automate(cluster, 3));
@@ -434,6 +444,7 @@ fn a_member_replaces_itself_only_while_the_others_are_intact() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_schedule_of_scrubs_survives_restarts() {
     let mut cluster = Cluster::new(1).with_options(&["--scrub-interval=2s"]);
     let finished_ms = |status: &StatusResponse| status.scrub.as_ref().unwrap().last_finished_ms;

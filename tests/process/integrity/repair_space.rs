@@ -12,6 +12,7 @@ use crate::harness::membership::wait_logged;
 use crate::harness::random::{rng, seed};
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_follower_delays_its_repair_but_no_backup() {
     let seed = seed("a_full_follower_delays_its_repair_but_no_backup", 1);
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();

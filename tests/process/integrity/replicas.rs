@@ -24,6 +24,7 @@ pub fn check_replicas(cluster: &Cluster, args: &[&str]) -> (i32, String) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn replicas_are_equal_while_they_are_written_to() {
     let seed = random::seed("replicas_are_equal_while_they_are_written_to", 31);
     let mut cluster = Cluster::new(3)

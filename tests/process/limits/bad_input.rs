@@ -19,6 +19,7 @@ const VALUE_BYTES_MAX: usize = 16 << 20;
 const GARBAGE_GROWTH_MAX: u64 = 16 << 20;
 
 #[test]
+#[ignore = "slow"]
 fn limits_are_exact_and_their_errors_precise() {
     let cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -170,6 +171,7 @@ async fn send_garbage(address: String, bytes: Vec<u8>) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn garbage_on_either_port_costs_little_and_disturbs_no_client() {
     let seed = random::seed("garbage_on_either_port_costs_little_and_disturbs_no_client", 11);
     disturb(Cluster::new(3).steady(), seed);

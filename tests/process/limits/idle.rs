@@ -41,6 +41,7 @@ fn sleeps(pid: u32) -> u64 {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_idle_cluster_sleeps() {
     let mut cluster = Cluster::serving(3);
     block_on(async {

@@ -125,6 +125,7 @@ impl OpenResponse {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_member_sends_a_range_of_any_size_with_little_memory() {
     const KEYS: usize = 10_000;
     const VALUE_BYTES: usize = 10_000;
@@ -194,6 +195,7 @@ async fn not_streamed(client: &mut KvClient<Channel>, mut txn: TxnRequest) -> Tx
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_streamed_response_equals_one_that_is_not_streamed() {
     const KEYS: usize = 20_000;
     let cluster = Cluster::new(1).plaintext().start_and_serve();
@@ -276,6 +278,7 @@ fn a_streamed_response_equals_one_that_is_not_streamed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_follower_sends_a_large_range_only_with_all_acknowledged_writes() {
     let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -292,6 +295,7 @@ fn a_follower_sends_a_large_range_only_with_all_acknowledged_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_large_range_waits_until_a_client_that_does_not_read_is_cut_off() {
     let cluster = Cluster::new(1)
         .plaintext()
@@ -324,6 +328,7 @@ fn a_large_range_waits_until_a_client_that_does_not_read_is_cut_off() {
 /// Regression: a response ended at the stated deadline, and kept the memory of its request, for which writes
 /// and a stop wait.
 #[test]
+#[ignore = "slow"]
 fn a_slow_client_receives_its_response_and_delays_no_other_call() {
     let mut cluster = Cluster::new(1).plaintext();
     let limits = ["--value-bytes-max=1MiB", "--client-memory-bytes=16MiB"];
@@ -352,6 +357,7 @@ fn a_slow_client_receives_its_response_and_delays_no_other_call() {
 
 /// Regression: a follower failed each large range with a corrupt value, although the leader had the value.
 #[test]
+#[ignore = "slow"]
 fn a_follower_with_a_corrupt_file_serves_large_ranges() {
     let cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -376,6 +382,7 @@ fn a_follower_with_a_corrupt_file_serves_large_ranges() {
 
 /// Regression: the second expiry closed the connection, with its watches.
 #[test]
+#[ignore = "slow"]
 fn a_response_is_reset_after_its_lifetime() {
     const KEYS: usize = 400;
     const VALUE_BYTES: usize = 100_000;
@@ -409,6 +416,7 @@ fn a_response_is_reset_after_its_lifetime() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_transaction_that_has_written_is_not_reported_as_invalid() {
     let cluster = Cluster::serving_steadily(2);
     block_on(async {

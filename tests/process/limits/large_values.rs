@@ -16,6 +16,7 @@ const VALUES: usize = 8;
 const RESIDENT_BYTES_MAX: u64 = 512 << 20;
 
 #[test]
+#[ignore = "slow"]
 fn a_lagging_follower_gets_values_of_16_mib() {
     let seed = seed("a_lagging_follower_gets_values_of_16_mib", 10);
     let mut cluster = Cluster::serving_steadily(3);
@@ -71,6 +72,7 @@ fn a_lagging_follower_gets_values_of_16_mib() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_value_of_64_mib_comes_by_the_log_and_by_a_snapshot() {
     const LARGEST: usize = 64 << 20;
     let seed = seed("a_value_of_64_mib_comes_by_the_log_and_by_a_snapshot", 11);

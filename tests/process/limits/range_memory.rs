@@ -52,6 +52,7 @@ async fn list(mut client: KvClient, also_writes: bool) -> Result<usize, Error> {
 /// Regression: each list held its keys without a limit for all of them together, and a member ran out of
 /// memory.
 #[test]
+#[ignore = "slow"]
 fn reads_and_writes_that_return_large_ranges_share_one_budget() {
     let mut cluster = member();
     block_on(async {
@@ -78,6 +79,7 @@ fn reads_and_writes_that_return_large_ranges_share_one_budget() {
 
 /// Regression: a large list kept the whole budget until its client had read the response.
 #[test]
+#[ignore = "slow"]
 fn a_client_that_does_not_read_its_list_keeps_only_the_memory_of_this_list() {
     let cluster = member();
     block_on(async {
@@ -117,6 +119,7 @@ fn a_transaction_with_too_many_submessages_is_not_decoded() {
 /// Regression: a follower kept the decoded lists of all transactions that waited for the leader, and did not
 /// count them.
 #[test]
+#[ignore = "slow"]
 fn transactions_that_wait_for_a_leader_share_one_budget() {
     let mut cluster = Cluster::new(3)
         .plaintext()

@@ -68,6 +68,7 @@ async fn compact(conn: &Conn, revision: i64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_messages_of_a_stream_add_up_to_the_response_of_a_range() {
     const KEYS: usize = 3000;
     let cluster = Cluster::new(1).plaintext().start_and_serve();
@@ -137,6 +138,7 @@ fn the_messages_of_a_stream_add_up_to_the_response_of_a_range() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_follower_streams_all_acknowledged_writes() {
     let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -150,6 +152,7 @@ fn a_follower_streams_all_acknowledged_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stalled_stream_keeps_its_revision_and_blocks_no_other_client() {
     const KEYS: usize = 400;
     const VALUE_BYTES: usize = 100_000;
@@ -185,6 +188,7 @@ fn a_stalled_stream_keeps_its_revision_and_blocks_no_other_client() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_stream_fails_after_its_lifetime() {
     let cluster = Cluster::new(1)
         .plaintext()

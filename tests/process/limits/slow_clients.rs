@@ -66,6 +66,7 @@ async fn put_slowly(address: &str, body: &[u8]) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_slow_connection_carries_large_values() {
     let seed = seed("a_slow_connection_carries_large_values", 1);
     let cluster = Cluster::new(1).plaintext().start_and_serve();
@@ -102,6 +103,7 @@ fn a_slow_connection_carries_large_values() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn stalled_requests_do_not_keep_the_memory_from_others() {
     const LENGTH: usize = 1_300_000;
     let cluster = Cluster::new(1)

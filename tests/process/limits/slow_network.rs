@@ -28,6 +28,7 @@ const FORWARDED_BYTES: usize = 800_000;
 const READ_PATIENCE: Duration = Duration::from_secs(2);
 
 #[test]
+#[ignore = "needs root"]
 fn a_large_value_arrives_over_slow_connections() {
     let seed = random::seed("a_large_value_arrives_over_slow_connections", 41);
     let value = random::value_of(seed, b"large", VALUE_BYTES);
@@ -73,6 +74,7 @@ fn a_large_value_arrives_over_slow_connections() {
 
 /// Regression: a purge waited as long as a lagging follower responded, so gc freed no space on a short disk.
 #[test]
+#[ignore = "needs root"]
 fn a_slow_follower_does_not_block_a_purge() {
     let network = Network::new(3, &[PEER_PORT]).unwrap();
     let tested = network.inside(|| {

@@ -73,6 +73,7 @@ async fn put_through_each(cluster: &Cluster) {
 
 /// With TLS, the wrong member fails in the handshake.
 #[test]
+#[ignore = "slow"]
 fn members_that_exchange_their_addresses_elect_a_leader() {
     for mut cluster in [Cluster::new(3).plaintext(), Cluster::new(3)] {
         block_on(async {
@@ -100,6 +101,7 @@ fn members_that_exchange_their_addresses_elect_a_leader() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_follower_forwards_to_the_leader_when_its_name_is_right_again() {
     let mut cluster = Cluster::new(3).plaintext().steady();
     block_on(async {
@@ -129,6 +131,7 @@ fn client(endpoint: &str) -> Client {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_client_writes_nothing_to_another_cluster_and_returns_to_its_own() {
     let mut cluster = Cluster::new(1).plaintext();
     let other = Cluster::new(1).plaintext().start_and_serve();
@@ -185,6 +188,7 @@ fn the_client_leaves_a_connection_to_the_wrong_member() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_outdated_peer_address_of_the_leader_is_not_recorded() {
     let mut cluster = Cluster::new(3).steady().plaintext().start_and_serve();
     block_on(async {
@@ -204,6 +208,7 @@ fn an_outdated_peer_address_of_the_leader_is_not_recorded() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_member_calls_the_address_that_the_operator_has_set() {
     let mut cluster = Cluster::new(1);
     cluster.nodes[0].origin = vec![
@@ -231,6 +236,7 @@ fn a_new_member_calls_the_address_that_the_operator_has_set() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tools_notice_a_stopped_member_whose_address_leads_to_another_one() {
     let cluster = Cluster::new(3);
     let option = format!("--advertise-client={}", cluster.nodes[0].client);

@@ -51,6 +51,7 @@ fn load(cluster: &Cluster, ledger: &Ledger) -> Load {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_that_lost_its_disk_replaces_itself() {
     let ledger = Ledger::new(random::seed("a_member_that_lost_its_disk_replaces_itself", 1));
     let mut cluster = describe(3, 3).start_and_serve();
@@ -101,6 +102,7 @@ pub async fn lose_two_of_five(cluster: &mut Cluster) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn two_members_that_lost_their_disks_wait_for_the_operator() {
     let mut cluster = describe(5, 5);
     block_on(async {
@@ -116,6 +118,7 @@ fn two_members_that_lost_their_disks_wait_for_the_operator() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lost_majority_creates_no_new_cluster_and_joins_the_recovered_one() {
     let mut cluster = describe(3, 3).start_and_serve();
     block_on(async {
@@ -152,6 +155,7 @@ fn a_lost_majority_creates_no_new_cluster_and_joins_the_recovered_one() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn no_member_is_replaced_while_another_is_corrupt() {
     let seed = random::seed("no_member_is_replaced_while_another_is_corrupt", 1);
     let mut cluster = corruption::filled(seed, |cluster| {
@@ -189,6 +193,7 @@ fn no_member_is_replaced_while_another_is_corrupt() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_node_at_another_address_or_of_another_cluster_replaces_no_member() {
     let mut cluster = describe(3, 4);
     (0..3).for_each(|i| cluster.nodes[i].start());
@@ -213,6 +218,7 @@ fn a_node_at_another_address_or_of_another_cluster_replaces_no_member() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_learner_is_not_ready_and_blocks_a_replacement() {
     let mut cluster = describe(3, 4);
     let metrics = cluster.nodes[3].client.replace(":7379", ":2381");
@@ -249,6 +255,7 @@ fn a_learner_is_not_ready_and_blocks_a_replacement() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn scaling_adds_and_removes_members_in_order() {
     let ledger = Ledger::new(random::seed("scaling_adds_and_removes_members_in_order", 1));
     let mut cluster = describe(3, 7);
@@ -312,6 +319,7 @@ pub async fn stop_added_member(cluster: &mut Cluster) -> String {
 }
 
 #[test]
+#[ignore = "slow"]
 fn only_a_smaller_size_removes_a_member() {
     let mut cluster = describe(3, 4);
     block_on(async {
@@ -337,6 +345,7 @@ fn only_a_smaller_size_removes_a_member() {
 /// Regression: the removed member looked empty. The others created a new cluster, and it deleted the last
 /// copy of the data.
 #[test]
+#[ignore = "slow"]
 fn the_data_of_a_removed_member_prevents_a_new_cluster() {
     let mut cluster = describe(3, 3).start_and_serve();
     block_on(async {
@@ -365,6 +374,7 @@ fn the_data_of_a_removed_member_prevents_a_new_cluster() {
 
 /// Regression: the leader tried only the highest ordinal, whose removal would have left no live majority.
 #[test]
+#[ignore = "slow"]
 fn a_surplus_member_that_is_down_is_removed_first() {
     let mut cluster = describe(3, 5);
     resize(&cluster, 5);
@@ -382,6 +392,7 @@ fn a_surplus_member_that_is_down_is_removed_first() {
 
 /// Regression: the learner waited for the lost voter, and the voter for the learner.
 #[test]
+#[ignore = "slow"]
 fn an_unfinished_join_and_a_lost_disk_do_not_block_each_other() {
     let mut cluster = describe(3, 4);
     resize(&cluster, 4);
@@ -402,6 +413,7 @@ fn an_unfinished_join_and_a_lost_disk_do_not_block_each_other() {
 
 /// Regression: the node exited with a full disk before it could delete its old data.
 #[test]
+#[ignore = "needs root"]
 fn a_removed_member_with_a_full_disk_joins_again() {
     let mut cluster = describe(3, 4);
     let disk = TinyDisk::new(cluster.root().join("tiny"), 256 << 10).unwrap();
@@ -433,6 +445,7 @@ fn a_removed_member_with_a_full_disk_joins_again() {
 
 /// Regression: the node asked only once. After a timeout, it started as the removed member and exited.
 #[test]
+#[ignore = "slow"]
 fn a_removed_member_joins_again_if_the_others_respond_late() {
     let mut cluster = describe(3, 3).start_and_serve();
     block_on(async {

@@ -16,6 +16,7 @@ async fn cluster_id(cluster: &Cluster, i: usize) -> u64 {
 /// The member with the data is a learner, which sends no Raft messages, and which no initial member has in
 /// its options.
 #[test]
+#[ignore = "slow"]
 fn an_added_member_prevents_a_new_cluster() {
     let mut cluster = Cluster::serving(2);
     let added = cluster.describe_joiner();
@@ -56,6 +57,7 @@ fn an_added_member_prevents_a_new_cluster() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_empty_member_joins_through_the_member_that_calls_it() {
     let mut cluster = Cluster::new(3).steady();
     let list = format!("--initial-cluster=n1={}", cluster.nodes[0].peer);
@@ -79,6 +81,7 @@ fn an_empty_member_joins_through_the_member_that_calls_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_state_existing_prevents_a_new_cluster() {
     for (option, reason) in [
         (
@@ -107,6 +110,7 @@ fn the_state_existing_prevents_a_new_cluster() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_added_member_joins_with_the_state_existing_and_the_current_members() {
     let mut cluster = Cluster::serving(1);
     cluster.describe_joiner();
@@ -130,6 +134,7 @@ fn an_added_member_joins_with_the_state_existing_and_the_current_members() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_with_a_new_token_forms_in_the_place_of_an_old_one() {
     let mut cluster = Cluster::serving(2);
     for (position, node) in cluster.nodes.iter_mut().enumerate() {

@@ -31,6 +31,7 @@ async fn interrupt_removal(cluster: &mut Cluster) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_next_leader_completes_it_with_auto_membership() {
     let mut cluster = describe(3, 3).start_and_serve();
     block_on(async {
@@ -40,6 +41,7 @@ fn the_next_leader_completes_it_with_auto_membership() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn the_next_leader_completes_it_without_auto_membership() {
     let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -50,6 +52,7 @@ fn the_next_leader_completes_it_without_auto_membership() {
 
 /// Regression: openraft kept the removed voter as a learner.
 #[test]
+#[ignore = "needs root"]
 fn the_next_change_completes_it() {
     let mut cluster = Cluster::serving_steadily(3);
     let added = cluster.describe_joiner();

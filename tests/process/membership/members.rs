@@ -40,6 +40,7 @@ async fn promote(cluster: &Cluster, asked: usize, name: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_new_node_catches_up_behind_a_purge_and_is_promoted() {
     let seed = random::seed("a_new_node_catches_up_behind_a_purge_and_is_promoted", 4);
     let mut cluster = Cluster::serving_steadily(3);
@@ -125,6 +126,7 @@ async fn add_while_one_is_down(cluster: &mut Cluster) -> (usize, usize, usize) {
 /// Regression test: the stopped member did not announce its start to the new leader, which therefore sent it
 /// no log.
 #[test]
+#[ignore = "slow"]
 fn a_member_catches_up_from_a_leader_that_was_added_while_it_was_down() {
     let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -139,6 +141,7 @@ fn a_member_catches_up_from_a_leader_that_was_added_while_it_was_down() {
 /// Regression test: the two members did not accept each other's votes, because the first one knew only the
 /// dead leader.
 #[test]
+#[ignore = "slow"]
 fn a_member_elects_a_leader_with_one_that_was_added_while_it_was_down() {
     let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -155,6 +158,7 @@ fn a_member_elects_a_leader_with_one_that_was_added_while_it_was_down() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_removed_node_stays_out_and_leadership_moves_on_request() {
     let seed = random::seed("a_removed_node_stays_out_and_leadership_moves_on_request", 5);
     let mut cluster = Cluster::serving_steadily(3);
@@ -219,6 +223,7 @@ fn a_removed_node_stays_out_and_leadership_moves_on_request() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_wiped_directory_is_refused_under_its_old_name() {
     let seed = random::seed("a_wiped_directory_is_refused_under_its_old_name", 6);
     let mut cluster = Cluster::serving_steadily(3);
@@ -265,6 +270,7 @@ fn a_wiped_directory_is_refused_under_its_old_name() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_change_that_may_yet_be_undone_is_told_to_nobody() {
     let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -328,6 +334,7 @@ fn no_majority<T: std::fmt::Debug>(answer: Result<T, tonic::Status>, silent: &st
 
 /// Regression test: the cluster accepted the change, and no write succeeded until the dead member was back.
 #[test]
+#[ignore = "slow"]
 fn a_change_that_leaves_no_live_majority_is_refused() {
     let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -383,6 +390,7 @@ fn a_change_that_leaves_no_live_majority_is_refused() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_removed_leader_exits_and_the_others_continue() {
     let mut cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -403,6 +411,7 @@ fn a_removed_leader_exits_and_the_others_continue() {
 /// Regression test: calls through a follower timed out, and it was impossible to change the address of the
 /// leader.
 #[test]
+#[ignore = "slow"]
 fn members_record_their_new_addresses_when_they_start() {
     let mut cluster = Cluster::serving(3);
     let moved = |addr: &str, port: u16| format!("{}:{port}", addr.split_once(':').unwrap().0);

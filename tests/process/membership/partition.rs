@@ -9,6 +9,7 @@ use crate::harness::load::Ledger;
 use crate::harness::random;
 
 #[test]
+#[ignore = "needs root"]
 fn a_node_that_was_cut_off_rejoins() {
     let seed = random::seed("a_node_that_was_cut_off_rejoins", 3);
     let network = Network::new(3, &[]).unwrap();

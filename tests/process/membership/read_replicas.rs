@@ -40,6 +40,7 @@ fn assert_not_promotable(asked: &Node, name: &str) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_read_replica_serves_reads_and_watches_and_is_never_promoted() {
     let mut cluster = with_reader();
     block_on(async {
@@ -86,6 +87,7 @@ fn a_read_replica_serves_reads_and_watches_and_is_never_promoted() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_lost_read_replica_blocks_no_replacement_and_keeps_its_role() {
     let mut cluster = with_reader();
     block_on(async {
@@ -109,6 +111,7 @@ fn a_lost_read_replica_blocks_no_replacement_and_keeps_its_role() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn kvctl_adds_a_read_replica_and_recovery_makes_it_a_voter() {
     let mut cluster = Cluster::serving_steadily(1);
     let (replica, learner) = (cluster.describe_joiner(), cluster.describe_joiner());

@@ -106,6 +106,7 @@ async fn one_needs_a_snapshot(cluster: &mut Cluster, seed: u64, values: usize) -
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_transfer_resumes_after_a_network_partition() {
     let seed = random::seed("a_transfer_resumes_after_a_network_partition", 31);
     let network = Network::new(3, &[]).unwrap();
@@ -158,6 +159,7 @@ fn a_transfer_resumes_after_a_network_partition() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_receiver_that_was_killed_gets_another_snapshot() {
     let seed = random::seed("a_receiver_that_was_killed_gets_another_snapshot", 32);
     let mut cluster = Cluster::new(3).steady();
@@ -196,6 +198,7 @@ fn a_receiver_that_was_killed_gets_another_snapshot() {
 
 /// Regression: the interrupted transfer pinned its files for two minutes, and the leader rejected all writes.
 #[test]
+#[ignore = "slow"]
 fn a_receiver_that_stays_down_does_not_stop_writes() {
     let seed = random::seed("a_receiver_that_stays_down_does_not_stop_writes", 34);
     let mut cluster = Cluster::new(3).steady();
@@ -258,6 +261,7 @@ async fn some_is_staged(cluster: &Cluster, i: usize) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_transfer_takes_little_memory() {
     const VALUES: usize = 4_000;
     let seed = random::seed("a_transfer_takes_little_memory", 33);

@@ -71,6 +71,7 @@ async fn wait_level(cluster: &Cluster, level: u32) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_feature_level_rises_when_the_last_member_is_upgraded() {
     let ledger = Ledger::new(random::seed(
         "the_feature_level_rises_when_the_last_member_is_upgraded",

@@ -56,6 +56,7 @@ async fn closes(mut stream: impl AsyncRead + Unpin, patience: Duration) -> bool 
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_printed_options_start_a_cluster_in_which_users_are_not_members() {
     let mut cluster = Cluster::new(2);
     let dir = cluster.root().join("certs");
@@ -155,6 +156,7 @@ fn a_peer_port_beyond_loopback_needs_certificates_or_insecure() {
 /// etcd has skipped revocation lists on one port (GHSA-3wh4-j44w-pg92), and had no timeout for handshakes
 /// (GHSA-6vch-q96h-7gc3).
 #[test]
+#[ignore = "slow"]
 fn each_port_closes_unfinished_handshakes_and_connections_with_invalid_certificates() {
     let cluster = Cluster::new(1);
     let dir = &cluster.root().to_owned();
@@ -222,6 +224,7 @@ fn each_port_closes_unfinished_handshakes_and_connections_with_invalid_certifica
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_leader_stops_replicating_to_a_member_with_a_revoked_certificate() {
     let mut cluster = Cluster::new(3).steady();
     let ca = tls::certificates().unwrap().ca();

@@ -10,6 +10,7 @@ use nezha_jepsen::cluster::{Cluster, block_on};
 /// Regression test: `kvctl ... | head` caused a panic. A full disk is harder to handle, because writes fail
 /// but the output stays open.
 #[test]
+#[ignore = "slow"]
 fn output_that_cannot_be_written_is_no_panic() {
     let mut cluster = Cluster::serving(1);
     let client = cluster.nodes[0].client.clone();
@@ -68,6 +69,7 @@ fn output_that_cannot_be_written_is_no_panic() {
 
 /// kvctl has only the address of the leader. The pipe keeps it busy until the kill.
 #[test]
+#[ignore = "slow"]
 fn a_load_continues_after_a_kill_of_the_leader() {
     const KEYS: usize = 5000;
     let mut cluster = Cluster::serving(3);

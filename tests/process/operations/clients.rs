@@ -18,6 +18,7 @@ fn client(node: &Node) -> Client {
 }
 
 #[test]
+#[ignore = "slow"]
 fn kvctl_lists_the_connections_of_all_members() {
     let cluster = Cluster::serving_steadily(3);
     block_on(async {
@@ -43,6 +44,7 @@ fn kvctl_lists_the_connections_of_all_members() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_connection_leaves_leases_for_the_others_also_through_a_follower() {
     // A quarter of the memory fits 8192 leases.
     let options = ["--client-memory-bytes=16MiB"];

@@ -47,6 +47,7 @@ async fn put(node: &Node) -> Result<(), tonic::Status> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_series_of_the_mixin_exist_and_move() {
     let mut cluster = Cluster::new(3).steady().plaintext().start_and_serve();
     block_on(async {

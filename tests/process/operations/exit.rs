@@ -27,6 +27,7 @@ fn sigterm_runs_no_static_destructor() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_fatal_error_runs_no_static_destructor() {
     let mut cluster = serve_with_aborting_destructor();
     let output = cluster.root().join("trace");

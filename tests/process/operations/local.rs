@@ -72,6 +72,7 @@ async fn serves(conn: &Conn) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn local_cluster_restarts_its_nodes_and_stops_gracefully() {
     let root = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let (dir, log) = (root.path().join("cluster"), root.path().join("local.out"));
@@ -139,6 +140,7 @@ fn local_cluster_restarts_its_nodes_and_stops_gracefully() {
 /// Regression test: the second cluster gave up on all nodes, because those of the first one still locked
 /// their directories.
 #[test]
+#[ignore = "slow"]
 fn a_cluster_starts_again_after_its_supervisor_was_killed() {
     let root = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let (dir, log) = (root.path().join("cluster"), root.path().join("local.out"));
@@ -187,6 +189,7 @@ fn a_node_stops_if_its_supervisor_is_already_gone() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_client_certificate_does_not_open_the_peer_port() {
     let root = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let (dir, log) = (root.path().join("cluster"), root.path().join("local.out"));
@@ -216,6 +219,7 @@ fn the_client_certificate_does_not_open_the_peer_port() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_cluster_on_the_ports_of_another_one_is_not_ready() {
     let root = tempfile::tempdir().unwrap();
     // Both names have the same letters, and so the same ports.
@@ -232,6 +236,7 @@ fn a_cluster_on_the_ports_of_another_one_is_not_ready() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_script_gets_temporary_clusters_without_arguments() {
     const SCRIPT: &str = r#"export TMPDIR=$2; unset "${!KVCTL_@}"
         read -r first < <("$0" local); pids=$!

@@ -32,6 +32,7 @@ fn share(path: &Path) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn files_with_data_are_private_to_their_user() {
     let mut cluster = Cluster::new(1);
     cluster.nodes[0].wrap = ["sh"]

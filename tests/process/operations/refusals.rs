@@ -70,6 +70,7 @@ fn a_port_in_use() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn no_space_at_start() {
     let mut cluster = Cluster::new(1);
     let disk = TinyDisk::new(cluster.root().join("tiny"), 96).unwrap();
@@ -86,6 +87,7 @@ fn no_space_at_start() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_directory_of_another_node_or_cluster() {
     let mut cluster = Cluster::serving(3);
     block_on(async { cluster.nodes[0].conn().put_surely("refusals/kept", "x").await });

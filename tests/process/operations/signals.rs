@@ -23,6 +23,7 @@ fn exit_code_after_early_signal(dir: &Path, command: Vec<String>, signal: Signal
 }
 
 #[test]
+#[ignore = "needs root"]
 fn kvd_stops_after_an_early_signal() {
     let cluster = Cluster::new(1);
     let command = cluster.nodes[0].command();
@@ -33,6 +34,7 @@ fn kvd_stops_after_an_early_signal() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn kvctl_stops_after_an_early_signal() {
     // The node is not started, so that each command waits for it.
     let cluster = Cluster::new(1);

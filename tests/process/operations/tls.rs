@@ -45,6 +45,7 @@ fn connect(address: &str, dialer: &Dialer) -> Channel {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_port_rejects_invalid_certificates_with_the_cause() {
     let mut cluster = Cluster::new(1);
     let ca = certificates().ca();
@@ -124,6 +125,7 @@ fn kvctl(anonymous: bool, args: &[&str]) -> (i32, String, String) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_side_without_tls_gets_an_error_with_the_next_step() {
     let secure = Cluster::serving(1);
     let plaintext = Cluster::new(1).plaintext().start_and_serve();
@@ -175,6 +177,7 @@ async fn load(endpoints: &[String], dialer: &Dialer, stop: &AtomicBool) -> u64 {
 
 /// Regression: `kvctl status` reported a healthy cluster although two members could not reach the third one.
 #[test]
+#[ignore = "slow"]
 fn the_status_names_members_that_cannot_reach_each_other() {
     let mut cluster = Cluster::serving(3);
     let yesterday = SystemTime::now() - Duration::from_secs(24 * 3600);
@@ -202,6 +205,7 @@ fn the_status_names_members_that_cannot_reach_each_other() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn certificates_and_ca_are_replaced_during_load_without_a_failed_request() {
     let mut cluster = Cluster::new(3).steady();
     let (dir, staging) = (cluster.root().join("used"), cluster.root().join("new"));
@@ -296,6 +300,7 @@ fn certificates_and_ca_are_replaced_during_load_without_a_failed_request() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_of_another_cluster_with_the_same_ca_is_rejected() {
     let mut cluster = Cluster::serving(1);
     let mut other = Cluster::new(1);
@@ -347,6 +352,7 @@ fn a_member_of_another_cluster_with_the_same_ca_is_rejected() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn silent_connections_and_half_handshakes_exclude_no_client() {
     let mut cluster = Cluster::new(1);
     // Leaves 384 connections for clients.

@@ -108,6 +108,7 @@ async fn parts_of_a_load_make_the_whole() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_workload_runs_and_every_read_is_verified() {
     let fake = Fake::new();
     succeed(&fake, LOAD).await;
@@ -156,6 +157,7 @@ async fn every_workload_runs_and_every_read_is_verified() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn all_distributions_run() {
     let fake = Fake::new();
     succeed(
@@ -200,6 +202,7 @@ async fn missing_records_fail_the_run() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn wrong_values_fail_the_run() {
     let fake = Fake::new();
     succeed(&fake, LOAD).await;

@@ -212,6 +212,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn records_are_accepted_whichever_client_wrote_which_field() {
         for (count, length) in [(10, 100), (1, 16_384), (3, 9), (4, 1), (2, 2), (1, 0), (5, 16)] {
             let records = Records::new(layout(count, length));

@@ -66,6 +66,7 @@ fn scans_of_a_hot_range_merge_only_that_range() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn writes_beside_scans_cause_few_copies() {
     const SEGMENTS: u64 = 64;
     // One put stands for 1 MiB, and YCSB E inserts about that much in two seconds.

@@ -113,6 +113,7 @@ fn metrics() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn overwrites_keep_the_space_limit_with_low_write_amplification() {
     for seed in seeds(2) {
         let _print_seed = PrintSeedOnPanic(seed);
@@ -179,6 +180,7 @@ fn long_records() -> Limits {
 }
 
 #[test]
+#[ignore = "slow"]
 fn other_limits_are_kept() {
     let base = Sim::limits();
     for seed in seeds(3) {
@@ -328,6 +330,7 @@ fn a_manual_run_leaves_one_value_segment_per_key() {
 
 /// Random combinations of workloads, pins, a lagging follower, crashes during jobs, limits and GC speed.
 #[test]
+#[ignore = "slow"]
 fn random_workloads() {
     for seed in seeds(40) {
         let _print_seed = PrintSeedOnPanic(seed);

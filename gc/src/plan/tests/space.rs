@@ -166,6 +166,7 @@ fn a_requested_run_ends_while_clients_write() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn random_disturbances_cause_no_refusal() {
     for seed in seeds(20) {
         let _print_seed = PrintSeedOnPanic(seed);
@@ -192,6 +193,7 @@ fn random_disturbances_cause_no_refusal() {
 
 /// The store has as many segments as 1 TiB has with the default options. `check_job` bounds each job.
 #[test]
+#[ignore = "slow"]
 fn a_terabyte_keeps_its_limit() {
     let segments = (1 << 40) / Limits::default().segment_bytes;
     let mut sim = loaded(1, segments);

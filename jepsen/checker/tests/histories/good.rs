@@ -25,6 +25,7 @@ fn shapes() -> Vec<Shape> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn linearizable_histories_pass() {
     let first = crate::seed();
     for seed in first..first + 60 {

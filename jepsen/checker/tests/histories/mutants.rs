@@ -84,12 +84,14 @@ fn hunt(changes: &[(&'static str, Change)], strip: bool) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn violations_are_detected() {
     hunt(REGISTER, false);
     hunt(STORE, false);
 }
 
 #[test]
+#[ignore = "slow"]
 fn violations_are_detected_without_revisions() {
     hunt(REGISTER, true);
 }

@@ -22,6 +22,7 @@ fn sync_dir(path: &Path) {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_replaced_disk_has_what_was_synced_and_no_more() {
     let root = tempfile::tempdir().unwrap();
     let mut disk = LoopDisk::new(root.path(), "disk", 64).unwrap();
@@ -41,6 +42,7 @@ fn a_replaced_disk_has_what_was_synced_and_no_more() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_full_disk_takes_nothing_until_freed() {
     let root = tempfile::tempdir().unwrap();
     let disk = LoopDisk::new(root.path(), "disk", 64).unwrap();
@@ -59,6 +61,7 @@ fn a_full_disk_takes_nothing_until_freed() {
 
 /// Once, a disk that had been freed just before the power cut was full for good after it.
 #[test]
+#[ignore = "needs root"]
 fn a_freed_disk_stays_free_after_a_power_cut() {
     let root = tempfile::tempdir().unwrap();
     let mut disk = LoopDisk::new(root.path(), "disk", 64).unwrap();
@@ -71,6 +74,7 @@ fn a_freed_disk_stays_free_after_a_power_cut() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_failing_disk_fails_a_sync_and_what_it_had_promised_is_rescued() {
     let root = tempfile::tempdir().unwrap();
     let sound = LoopDisk::new(root.path(), "sound", 64).unwrap();
@@ -113,6 +117,7 @@ fn a_failing_disk_fails_a_sync_and_what_it_had_promised_is_rescued() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn another_mount_namespace_does_not_keep_an_unmounted_disk_active() {
     let root = tempfile::tempdir().unwrap();
     let disk = LoopDisk::new(root.path(), "disk", 64).unwrap();
@@ -130,6 +135,7 @@ fn another_mount_namespace_does_not_keep_an_unmounted_disk_active() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn unmounting_waits_until_an_open_file_is_closed() {
     let root = tempfile::tempdir().unwrap();
     let disk = LoopDisk::new(root.path(), "disk", 64).unwrap();

@@ -56,6 +56,7 @@ fn crossing(from: &mut TcpStream, to: &mut TcpStream) -> Option<Duration> {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_cut_link_is_silent_in_one_direction_until_healed() {
     let network = Network::new(3, &[PORT]).unwrap();
     let listener = listen(&network, 1);
@@ -84,6 +85,7 @@ fn a_cut_link_is_silent_in_one_direction_until_healed() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn closed_ports_accept_no_connection_while_outgoing_ones_work() {
     let network = Network::new(2, &[PORT]).unwrap();
     let (other, listener) = (listen(&network, 0), listen(&network, 1));
@@ -110,6 +112,7 @@ fn closed_ports_accept_no_connection_while_outgoing_ones_work() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn clients_are_cut_off_by_themselves() {
     let network = Network::new(2, &[PORT]).unwrap();
     let listener = listen(&network, 1);
@@ -133,6 +136,7 @@ fn clients_are_cut_off_by_themselves() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_member_is_cut_off_or_deaf_as_a_whole_with_proxies_and_without() {
     for ports in [&[PORT][..], &[]] {
         let network = Network::new(3, ports).unwrap();
@@ -175,6 +179,7 @@ fn a_member_is_cut_off_or_deaf_as_a_whole_with_proxies_and_without() {
 /// Once, the hub took another hardware address when a member was added, and the others did not reach it for a
 /// while.
 #[test]
+#[ignore = "needs root"]
 fn connections_survive_while_members_are_added() {
     let mut network = Network::new(2, &[PORT]).unwrap();
     let listener = listen(&network, 1);
@@ -189,6 +194,7 @@ fn connections_survive_while_members_are_added() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn loss_loses_some_packets() {
     let network = Network::new(2, &[PORT]).unwrap();
     let bind = |member| {
@@ -223,6 +229,7 @@ fn loss_loses_some_packets() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn delayed_and_half_open_links_take_effect_and_are_undone() {
     let network = Network::new(2, &[PORT]).unwrap();
     let listener = listen(&network, 1);
@@ -260,6 +267,7 @@ fn delayed_and_half_open_links_take_effect_and_are_undone() {
 }
 
 #[test]
+#[ignore = "needs root"]
 fn a_dropped_network_leaves_nothing() {
     let network = Network::new(1, &[PORT]).unwrap();
     let name = network.name().to_string();

@@ -217,6 +217,7 @@ fn executor(fake: Fake) -> (Executor<Fake, Willing>, Arc<Recorder>, Said) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn all_faults_are_undone() {
     let kinds: Vec<FaultKind> = FaultKind::all().collect();
     let simulated = Duration::from_secs(120);

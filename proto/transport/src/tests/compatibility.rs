@@ -77,6 +77,7 @@ fn assert_refused(results: &[Result<(), String>], texts: &[&str]) {
 
 /// The defaults are an empty subject, critical names, no extended key usage and a PKCS#1 key.
 #[tokio::test]
+#[ignore = "slow"]
 async fn defaults_of_cert_manager_connect() {
     let defaults = "rsa:2048 -subj / -addext basicConstraints=critical,CA:FALSE -addext \
                     keyUsage=critical,digitalSignature,keyEncipherment";

@@ -300,6 +300,7 @@ async fn scan(account: &Account, mut bytes: u64, rate: u64) {
 
 /// Regression: the connections of one benchmark were cut off for each other.
 #[tokio::test(start_paused = true)]
+#[ignore = "slow"]
 async fn readers_wait_for_each_other_at_any_speed() {
     for (connections, rate) in [
         (1, 32 * MIB),

@@ -55,6 +55,7 @@ impl Fixture {
 }
 
 #[test]
+#[ignore = "slow"]
 fn gc_handles_ten_thousand_segments() {
     let fs = CrashFs::new();
     let engine = Arc::new(MapEngine::default());

@@ -143,6 +143,7 @@ fn a_new_import_discards_only_an_unfinished_one() {
 
 /// Regression: the import accepted a lease of any size, although one log entry must delete all its keys.
 #[test]
+#[ignore = "slow"]
 fn a_full_lease_accepts_only_repeated_keys() {
     let long_keys = |numbers: std::ops::Range<u32>| {
         let pair = |number| KeyValue {

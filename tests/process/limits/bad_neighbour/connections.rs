@@ -89,6 +89,7 @@ fn calls_that_expire_while_a_member_pauses_do_not_close_their_connection() {
 
 /// Regression: a connection had at most 4096 streams, and gRPC libraries queue further calls forever.
 #[test]
+#[ignore = "slow"]
 fn many_watch_streams_do_not_block_the_calls_of_their_connection() {
     let cluster = Cluster::new(1).plaintext().start_and_serve();
     block_on(async {
@@ -122,6 +123,7 @@ async fn idle_connections(address: &str, count: usize) -> Vec<TcpStream> {
 
 /// Regression: a full port closed each new connection, if all others had made a request.
 #[test]
+#[ignore = "slow"]
 fn idle_connections_lock_out_neither_probes_nor_members() {
     const OPEN_FILES: usize = 512;
     let metrics_address = |client: &str| client.replace(":7379", ":2381");
@@ -159,6 +161,7 @@ fn idle_connections_lock_out_neither_probes_nor_members() {
 
 /// Regression: each unread frame took hundreds of bytes, and flow control counted only its payload.
 #[test]
+#[ignore = "slow"]
 fn unread_frames_of_one_byte_take_little_memory() {
     const GROWTH_BYTES_MAX: u64 = 100 << 20;
     let mut cluster = Cluster::new(1).plaintext().start_and_serve();
@@ -190,6 +193,7 @@ fn unread_frames_of_one_byte_take_little_memory() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_slow_reader_is_cut_off_before_a_call_of_another_client_fails() {
     let cluster = small_cluster(1).start_and_serve();
     let node = &cluster.nodes[0];

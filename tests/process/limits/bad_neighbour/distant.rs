@@ -16,6 +16,7 @@ const CASES: &str = "cancels grpc /etcdserverpb.KV/Put follower,\
                      zero-window grpc /etcdserverpb.KV/Range value follower";
 
 #[test]
+#[ignore = "needs root"]
 fn a_neighbour_at_a_distant_slow_follower_hurts_no_other_client() {
     let lists = std::env::var("NEZHA_NEIGHBOUR").unwrap_or(CASES.into());
     let network = Network::new(3, &[PEER_PORT]).unwrap();
@@ -37,6 +38,7 @@ fn a_neighbour_at_a_distant_slow_follower_hurts_no_other_client() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_neighbour_with_a_grown_window_hurts_no_other_client() {
     let lists = [
         "stalled-large grpc /etcdserverpb.KV/Put",

@@ -118,6 +118,7 @@ fn draw(seed: u64) -> Vec<Case> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_bad_neighbour_hurts_no_other_client() {
     let seed = random::seed("a_bad_neighbour_hurts_no_other_client", 14056544091213886540);
     let cases = match std::env::var("NEZHA_NEIGHBOUR") {

@@ -38,6 +38,7 @@ fn delete_all() -> DeleteRangeRequest {
 
 /// Regression: each stream loaded the whole revision, and kept it while it waited for memory.
 #[test]
+#[ignore = "slow"]
 fn watches_that_wait_for_memory_hold_no_events() {
     const STREAMS: u64 = 80;
     let mut cluster = small_cluster(1).start_and_serve();
@@ -81,6 +82,7 @@ fn watches_that_wait_for_memory_hold_no_events() {
 
 /// Regression: the leader kept the unread responses, and the client its connection.
 #[test]
+#[ignore = "slow"]
 fn a_cut_off_at_the_leader_closes_the_connection_at_the_follower() {
     let cluster = small_cluster(3).start_and_serve();
     block_on(async {
@@ -166,6 +168,7 @@ fn hashes_that_wait_for_a_log_index_do_not_block_other_hashes() {
 
 /// Regression: the few reads of other clients kept all threads of a burst alive, and with them 130 MiB.
 #[test]
+#[ignore = "slow"]
 fn the_threads_of_a_burst_end_although_other_clients_read() {
     const EXTRA_THREADS_MAX: usize = 8;
     let mut cluster = Cluster::new(1).plaintext().start_and_serve();

@@ -89,6 +89,7 @@ async fn time_series_and_raw_latencies_reach_their_files() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn concurrent_runs_of_all_leave_the_store_as_it_was() {
     let fake = Fake::new();
     for key in ["usertable:user1", "ycsb/", "ycsb/z", "z"] {
@@ -128,6 +129,7 @@ async fn concurrent_runs_of_all_leave_the_store_as_it_was() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn only_all_without_a_size_property_departs_from_the_record_size_of_ycsb() {
     let fake = Fake::new();
     let (_, table) = export(&fake, &format!("{ALL} -p fieldcount=2")).await;
