@@ -2,6 +2,9 @@
 
 Each archive in testdata/ has folders `directories` and `backups`. Next to each item, a JSON file has the state that its release
 served. create.py writes the archive of a new release. Never change an existing one.
+
+0.5.0-supplement.tar.xz has two formats that 0.5.0's main archive lacks: a log of version 6, and a backup folder with the file OWNER.
+OWNER names the cluster of the older chain, so a restore that ignores it returns other keys.
 """
 
 import contextlib
