@@ -119,10 +119,16 @@ async fn renew(connection: &Connection) -> Result<Position, Status> {
     let response = request.send(&connection.channel, None, None).await?;
     let PrepareResponse { header, log_index } = response.into_inner().downcast();
     let header = header.unwrap_or_default();
+    let Some(log_index) = log_index else {
+        return Err(Status::unavailable(
+            "the cluster is below feature level 5, which the writes of this client need. Next: start or \
+             remove its absent members, so that it raises its level",
+        ));
+    };
     let position = Position {
         term: header.term,
         leader_id: header.leader_id,
-        log_index: log_index.unwrap_or_default(),
+        log_index,
     };
     connection.set_position(position);
     Ok(position)

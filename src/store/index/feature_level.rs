@@ -6,7 +6,7 @@
 //! from [`needed_by`].
 //!
 //! All changes in one version share one new level, so increment `LEVEL_MAX` only if it is still the level of
-//! the last release in `docs/operating/upgrades.md`. The `upgrade` job checks this.
+//! the last release in `docs/operating/upgrades.md`. The upgrade test checks this.
 //!
 //! No leader writes below [`OLDEST_PEER`]. Lower levels must still be applied, because data directories and
 //! backups contain their entries.

@@ -422,6 +422,25 @@ async fn stale_reads_avoid_a_member_that_is_not_ready() {
 }
 
 #[tokio::test]
+async fn a_cluster_without_write_ids_gets_no_write_and_the_error_names_its_level() {
+    let script = Script {
+        log_index: None,
+        ..Script::default()
+    };
+    let server = Server::start(script).await;
+    let options = ClientOptions {
+        timeout: Duration::from_secs(1),
+        backoff_base: Duration::from_hours(1),
+        backoff_max: Duration::from_hours(1),
+        ..options()
+    };
+    let client = Client::connect(&[&server.endpoint], options).unwrap();
+    let error = client.put("k", "v").await.unwrap_err();
+    assert!(error.to_string().contains("below feature level 5"), "{error}");
+    assert_eq!(server.counts.puts.load(Ordering::SeqCst), 0);
+}
+
+#[tokio::test]
 async fn error_has_the_cause_for_each_endpoint() {
     let closed = [closed_endpoint().await, closed_endpoint().await];
     let options = ClientOptions {

@@ -46,6 +46,8 @@ pub struct Script {
     pub pipeline: Option<Piper>,
     /// Receives each watch stream; `None`: the server does not support watches.
     pub watches: Option<mpsc::UnboundedSender<WatchCall>>,
+    /// The log index for write ids; `None`: the feature level of the cluster has no ids.
+    pub log_index: Option<u64>,
 }
 
 /// The server side of a watch stream.
@@ -73,6 +75,7 @@ impl Default for Script {
             scan: unexpected(),
             pipeline: None,
             watches: None,
+            log_index: Some(1),
         }
     }
 }
@@ -206,14 +209,16 @@ impl KvService for Service {
 }
 
 /// Provides write ids, but refuses to resolve them, so that a lost response leaves the outcome unknown.
-struct UnknownOutcomes;
+struct UnknownOutcomes {
+    log_index: Option<u64>,
+}
 
 #[tonic::async_trait]
 impl OutcomeService for UnknownOutcomes {
     async fn prepare(&self, _: Request<PrepareRequest>) -> Result<Response<PrepareResponse>, Status> {
         Ok(Response::new(PrepareResponse {
             header: None,
-            log_index: Some(1),
+            log_index: self.log_index,
         }))
     }
 
@@ -339,6 +344,7 @@ impl Server {
             PipelineServiceServer::new(Pipelines { piper, counts })
         });
         let watches = script.watches.clone().map(Watches).map(WatchServiceServer::new);
+        let log_index = script.log_index;
         let service = KvServiceServer::new(Service {
             script,
             counts: counts.clone(),
@@ -355,7 +361,7 @@ impl Server {
             let incoming = TcpListenerStream::new(TcpListener::from_std(listener).unwrap());
             tonic::transport::Server::builder()
                 .add_service(service)
-                .add_service(OutcomeServiceServer::new(UnknownOutcomes))
+                .add_service(OutcomeServiceServer::new(UnknownOutcomes { log_index }))
                 .add_service(AuthDisabled)
                 .add_optional_service(pipelines)
                 .add_optional_service(watches)
