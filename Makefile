@@ -155,7 +155,7 @@ fix:
 # target/jepsen.
 HOURS ?= 1
 jepsen: build
-	$(INSTALL_CI)
+	deploy/setup/apt.sh ci
 	$(BUILD_TESTS)
 	jepsen/repeat.sh "$(HOURS)"
 

@@ -27,10 +27,10 @@ nextest() { # filter, option...
     local filter=$1 skipped
     if ! runs_as_root; then
         # nextest cannot filter by the reason in `#[ignore]`.
-        skipped=$(grep -rhA2 --include='*.rs' --exclude-dir=target '#\[ignore = "needs' | grep -oP 'fn \K\w+' | paste -sd'|')
+        skipped=$(grep -rhA2 --include='*.rs' --exclude-dir=target '#\[ignore = "needs root' | grep -oP 'fn \K\w+' | paste -sd'|')
         filter="($filter) - test(/\\b($skipped)\$/)"
     fi
-    target/ci/bin/cargo-nextest nextest run --workspace --locked --test-threads=$((2 * $(nproc))) --no-tests=warn \
+    target/ci/bin/cargo-nextest nextest run --workspace --locked --test-threads=$((2 * $(nproc))) \
         --run-ignored="${IGNORED:-all}" --filterset="$filter" "${@:2}"
 }
 
@@ -39,7 +39,7 @@ e2e() { # path, option...
     local pytest=(tests/pytest "tests/e2e/$1" "${@:2}")
     case $1 in
     client/python*) tests/e2e/client/python/with_wheel.sh "${pytest[@]}" ;;
-    cloud* | kubernetes/checks*) ! runs_as_root || tests/isolate.sh "${pytest[@]}" ;;
+    cloud* | kubernetes/checks*) if runs_as_root; then tests/isolate.sh "${pytest[@]}"; else "${pytest[@]}"; fi ;;
     postgresql*) ! runs_as_root || tests/e2e/postgresql/isolate.sh "${pytest[@]}" ;;
     *) "${pytest[@]}" --ignore=tests/e2e/client/python ;;
     esac
@@ -102,7 +102,7 @@ for name in "${@:-}"; do
     fi
 done
 trap 'exit 130' INT
-for name in "$@"; do
+for name in "${@%/}"; do
     echo "=== $name"
     install "$name"
     section "$name"

@@ -13,7 +13,7 @@ from e2e.support import KVD
 from results import disk_of
 from units import KIB
 
-pytestmark = [pytest.mark.ci, pytest.mark.needs("mkfs.xfs")]
+pytestmark = [pytest.mark.ci, pytest.mark.needs("root", "mkfs.xfs")]
 
 
 def writes_per_sync(member, disk, puts, value_bytes):

@@ -434,7 +434,7 @@ async fn a_cluster_without_write_ids_gets_no_write_and_the_error_names_its_level
         backoff_max: Duration::from_hours(1),
         ..options()
     };
-    let client = Client::connect(&[&server.endpoint], options).unwrap();
+    let client = Client::connect([&server.endpoint], options).unwrap();
     let error = client.put("k", "v").await.unwrap_err();
     assert!(error.to_string().contains("below feature level 5"), "{error}");
     assert_eq!(server.counts.puts.load(Ordering::SeqCst), 0);

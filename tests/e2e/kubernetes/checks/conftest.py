@@ -36,6 +36,8 @@ def pytest_collection_modifyitems(items):
     """Adds the prerequisites to the selected checks, and sorts them."""
     checks = [item for item in items if item.path.parent == FOLDER]
     checks.sort(key=lambda item: GROUPS.index(group_of(item)))
+    for item in checks:
+        item.add_marker(pytest.mark.needs("target/kubernetes/bin/kube-apiserver", "openssl"))
     yield
     selected = [item for item in checks if item in items]
     earlier = [marker.kwargs["test"] for item in selected for marker in item.iter_markers("after")]
