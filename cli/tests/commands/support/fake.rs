@@ -30,9 +30,9 @@ pub struct FakeState {
     id: u64,
     pub members: Vec<Member>,
     pub status: StatusResponse,
-    /// Error of every call except Status, MemberList and Prepare. The fake has no write ids.
+    /// Error of every call except Status, MemberList, and those for write ids.
     pub failure: Option<Status>,
-    /// Responds only to Status, MemberList and Prepare.
+    /// Responds only to Status, MemberList, and the calls for write ids.
     pub hang: bool,
     /// Responses of GcStatus, in order; the last one is repeated.
     pub gc: VecDeque<GcStatusResponse>,
@@ -74,6 +74,13 @@ impl FakeState {
         MemberListResponse {
             header: self.header(),
             members: self.members.clone(),
+        }
+    }
+
+    fn prepare(&self) -> PrepareResponse {
+        PrepareResponse {
+            header: self.header(),
+            log_index: Some(self.status.committed_index),
         }
     }
 
@@ -146,7 +153,7 @@ async fn serve(
 ) -> Result<http::Response<Body>, Infallible> {
     let method = call.uri().path().rsplit('/').next().unwrap().to_owned();
     state.lock().calls.push(method.clone());
-    let is_scripted = !["Status", "MemberList", "Prepare"].contains(&method.as_str());
+    let is_scripted = !["Status", "MemberList", "Prepare", "Resolve"].contains(&method.as_str());
     let (header, hang, failure) = {
         let state = state.lock();
         (state.header(), state.hang, state.failure.clone())
@@ -159,6 +166,12 @@ async fn serve(
         (_, Some(failure)) => unary(call, |()| Err::<(), _>(failure.clone())).await,
         ("Status", _) => unary(call, |()| Ok(state.lock().status())).await,
         ("MemberList", _) => unary(call, |()| Ok(state.lock().member_list())).await,
+        ("Prepare", _) => unary(call, |()| Ok(state.lock().prepare())).await,
+        // A lost response therefore leaves the outcome unknown.
+        ("Resolve", _) => {
+            let refusal = || errors::invalid_request("id", "is unknown to this member").into();
+            unary(call, |()| Err::<(), _>(refusal())).await
+        }
         ("GcStatus", _) => unary(call, |()| Ok(state.lock().gc_status())).await,
         ("Hash", _) => unary(call, |request| state.lock().hash(request)).await,
         ("Mark", _) => unary(call, |request| state.lock().mark(&request)).await,
