@@ -134,6 +134,7 @@ impl RaftHandle {
             let floor = Arc::new(LevelFloor::new(raft.clone(), recent_writes.clone()));
             tokio::spawn(floor.clone().run(settings.timing));
             let clock = Arc::new(LogClock::new(settings));
+            let raft_writer = RaftWriter::new(&monitor, recent_writes, fences, clock, floor.clone());
             let snapshot_pins = store.snapshot_pins().clone();
             let log_retention = LogRetention::new(
                 &monitor,
@@ -144,13 +145,7 @@ impl RaftHandle {
             );
             Ok(Self {
                 reader: Arc::new(RaftReader::new(&monitor, reads, floor.clone())),
-                writer: Arc::new(RaftWriter::new(
-                    &monitor,
-                    recent_writes,
-                    fences,
-                    clock,
-                    floor.clone(),
-                )),
+                writer: Arc::new(raft_writer),
                 membership: Arc::new(RaftMembership::new(&monitor, floor)),
                 leader_transfer: Arc::new(LeaderTransfer::new(&monitor)),
                 log_retention: Arc::new(log_retention),
