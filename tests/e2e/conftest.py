@@ -21,6 +21,7 @@ PROBES = {
     "root": [ROOT / "tests/isolate.sh", "true"],
     "docker": ["sh", "-c", f"docker ps && '{ROOT}/deploy/compose.sh' version && '{ROOT}/deploy/base.sh'"],
     "etcd": [PYTHON, "-c", "from e2e.support import find_etcd; find_etcd()"],
+    "plots": [PYTHON, "-c", "import jinja2, matplotlib"],
 }
 
 

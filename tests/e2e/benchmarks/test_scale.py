@@ -12,7 +12,7 @@ STEPS = "one:200MB:16KiB,segments:100,three:100MB:4KiB,replica"
 SIZES = ["--seconds=1", "--settle=3", "--minutes=1", "--backup-bytes=100MB", "--garbage-bytes=600MB"]
 
 
-@pytest.mark.needs("root", "h2load")
+@pytest.mark.needs("root", "h2load", "plots")
 def test_each_kind_of_step():
     shutil.rmtree(WORK, ignore_errors=True)
     benchmark = [PYTHON, ROOT / "benches/suite/run.py"]

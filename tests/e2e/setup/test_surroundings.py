@@ -32,6 +32,12 @@ def test_settings(): assert "KVCTL_ENDPOINTS" not in os.environ
     assert (done.returncode, summary in done.stdout, "needs tape-drive" in done.stdout) == (code, True, True), done.stdout
 
 
+@pytest.mark.needs("plots")
+def test_the_scripts_skip_no_test_of_their_plots():
+    printed = output(ROOT / "tests/pytest", ROOT / "jepsen/report")
+    assert "passed" in printed and "skipped" not in printed, printed
+
+
 def test_an_unknown_section_is_refused():
     done = run(ROOT / "tests/section.sh", "unit", "tape", check=False)
     assert (done.returncode, done.stdout) == (2, "")
