@@ -110,8 +110,10 @@ impl RocksIndex {
             self.garbage.skips.store(0, Ordering::Relaxed);
             return Ok(false);
         }
-        let skips = self.garbage.skips.load(Ordering::Relaxed);
-        Ok(tombstones * BYTES_PER_TOMBSTONE + skips * BYTES_PER_SKIP >= cost_bytes)
+        let deleted_bytes = tombstones * BYTES_PER_TOMBSTONE;
+        let skipped_bytes = self.garbage.skips.load(Ordering::Relaxed) * BYTES_PER_SKIP;
+        // Without the cap, the skips of a queue grow with the square of its deletes, and so do the rewrites.
+        Ok(deleted_bytes + skipped_bytes.min(deleted_bytes / 2) >= cost_bytes)
     }
 }
 
@@ -210,6 +212,21 @@ mod tests {
         }
         settle(&index);
         assert_eq!(skips_of_a_scan(&index), 0);
+    }
+
+    /// Regression: a queue made RocksDB rewrite all other keys every few hundred jobs.
+    #[test]
+    fn skips_do_not_pay_for_rewriting_many_other_keys() {
+        let dir = tempfile::tempdir().unwrap();
+        let index = RocksIndex::open(dir.path(), &RocksOptions::default()).unwrap();
+        write(&index, 5000, true);
+        index.flush().unwrap();
+        write(&index, 600, false);
+        for _ in 0..100 {
+            skips_of_a_scan(&index);
+        }
+        settle(&index);
+        assert_eq!(skips_of_a_scan(&index), 600);
     }
 
     #[test]
