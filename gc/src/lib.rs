@@ -12,13 +12,13 @@
 //! 2. **Raft purges its entry.** The file stays, but Raft no longer reads the entry, and a member that lacks
 //!    it receives a snapshot. The purge point never passes the flushed index, so a restart does not need to
 //!    replay the entry either (I4).
-//! 3. **A job copies it into a sorted run in L1** if its segment is mostly garbage or if scans read it. Once
-//!    the store has outgrown its memory, small values are sorted without waiting for a scan. The job syncs
-//!    the copy and then points the key at it, unless a client has replaced the value meanwhile (I6).
-//!    Locations are local to a member, so this needs no log entry, and the replicas stay equal.
+//! 3. **A job copies it into a sorted run in L1** once the garbage in its segment, or the credit that scans
+//!    have earned for it, pays for the copy. The job syncs the copy and then points the key at it, unless a
+//!    client has replaced the value meanwhile (I6). Locations are local to a member, so this needs no log
+//!    entry, and the replicas stay equal.
 //! 4. **The old file is deleted** when neither the flushed index nor a reader refers to it (I5).
-//! 5. **A job merges the run with others** if too many overlap, and a manual run may merge all of them into
-//!    **L2**. The rules of steps 3 and 4 make this safe, too.
+//! 5. **A job merges the run with others into L2** if scans pay for that too. The rules of steps 3 and 4 make
+//!    this safe as well.
 //! 6. **A client replaces the value.** It stays live in the history, whose values jobs copy to **L3**. It
 //!    becomes garbage when a log entry compacts its revision, so all members drop the same revisions.
 //!
@@ -29,7 +29,8 @@
 //! | Step | Where |
 //! |---|---|
 //! | Decide about jobs, rates, pins, the purge point and the history | [`policy::decide`] |
-//! | Choose the inputs of a job | [`plan::plan`], [`plan::Limits`] |
+//! | Decide which copies are paid for | `gc/src/plan/rule.rs`, [`credit::earned`] |
+//! | Choose the inputs of a job | [`plan::plan`] |
 //! | Sort the records of the inputs in limited memory | [`sort::Sorter`] |
 //! | Write and read value segments | [`SegmentWriter`], [`ValueSegments`], [`mod@format`] |
 //! | Find, copy and relocate live values; needs the index | `src/store/gc/rewrite.rs` |
@@ -42,6 +43,7 @@
 #![deny(clippy::indexing_slicing)]
 #![cfg_attr(test, allow(clippy::indexing_slicing))]
 
+pub mod credit;
 pub mod plan;
 pub mod policy;
 pub mod rate_limiter;

@@ -5,9 +5,26 @@ use bytes::Bytes;
 use crate::etcd::compare::{CompareTarget, TargetUnion};
 use crate::etcd::request_op::Request;
 use crate::etcd::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest};
-use crate::v1::{GcStatusResponse, Member};
+use crate::v1::{GcLevel, GcStatusResponse, Member};
+
+impl GcLevel {
+    /// Returns the bytes of the level's current values, without the history.
+    pub fn current_bytes(&self) -> u64 {
+        self.live_bytes.saturating_sub(self.history_bytes)
+    }
+}
 
 impl GcStatusResponse {
+    /// Returns the bytes of the current values in log and value files, without the history.
+    pub fn current_bytes(&self) -> u64 {
+        self.live_bytes.saturating_sub(self.history_bytes())
+    }
+
+    /// Returns the bytes that log and value files keep for the history.
+    pub fn history_bytes(&self) -> u64 {
+        self.history.map_or(0, |history| history.value_bytes)
+    }
+
     /// Returns the bytes that the running GC job has yet to add to `level`; 0 if it writes to another level.
     pub fn incoming_bytes(&self, level: u32) -> u64 {
         if self.job.as_ref().is_none_or(|job| job.output_level != level) {

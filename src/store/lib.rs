@@ -28,6 +28,7 @@ pub mod system;
 mod tests;
 pub mod txn;
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -147,6 +148,8 @@ pub struct Store {
     next_value_segment: AtomicU64,
     /// Upper bound of the bytes that the running GC job still has to write. They count as used space.
     gc_output: AtomicU64,
+    /// The results of [`Store::sample_records`], in bytes.
+    sampled_record_bytes: Mutex<BTreeMap<SegmentId, u64>>,
     snapshot_pins: SnapshotPins,
     /// Why Raft has stopped. openraft keeps only the text of an error.
     pub fatal_cause: OnceLock<FatalCause>,
@@ -225,6 +228,7 @@ impl Store {
             obsolete_files: Mutex::default(),
             deletions: Mutex::default(),
             gc_output: AtomicU64::new(0),
+            sampled_record_bytes: Mutex::default(),
             snapshot_pins: SnapshotPins::default(),
             fatal_cause: OnceLock::new(),
             abandoned_stores: AbandonedStores::default(),
@@ -396,8 +400,7 @@ fn open_super_version(
         .map_err(|e| StoreError::values(&values_dir, e))?;
     let index = engine.open(&data.index_dir(number), budget)?;
     Ok(SuperVersion {
-        scanned_bytes: Arc::default(),
-        scanned_batches: Arc::default(),
+        scan_credit: Arc::default(),
         waiting_gets: Arc::default(),
         number,
         index,

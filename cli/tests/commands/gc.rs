@@ -21,6 +21,7 @@ fn idle() -> GcStatusResponse {
                 bytes: 384 << 20,
                 live_bytes: 84 << 20,
                 garbage_bytes: 300 << 20,
+                history_bytes: 0,
             },
             GcLevel {
                 level: 1,
@@ -87,9 +88,12 @@ fn status_of_each_node() {
         }),
         debt: Some(GcDebt {
             l0_bytes: 300 << 20,
-            l0_bytes_max: 512 << 20,
+            l0_bytes_max: 0,
             overlap: 2,
-            overlap_max: 12,
+            overlap_max: 8,
+            unpaid_bytes: 512 << 20,
+            credit_bytes: 12 << 20,
+            garbage_percent: 63,
         }),
         ..busy(21 << 20)
     };
@@ -110,18 +114,20 @@ fn status_of_each_node() {
         "n1 idle 400MiB 160MiB 0B 300MiB - 0B",
         "n2 paused 400MiB 160MiB 0B 300MiB - 0B",
         "n2: garbage job, 3 files into level 1: 21MiB of 84MiB copied, 25%, 7MiB/s",
-        "NODE LEVEL FILES BYTES LIVE GARBAGE",
-        "n1 active - 16MiB - -",
-        "n1 0 3 384MiB 84MiB 300MiB",
-        "n1 1 0 0B 0B 0B",
-        "n2 active - 16MiB - -",
-        "n2 0 3 384MiB 84MiB 300MiB",
-        "n2 1 0 0B 0B 0B",
+        "NODE LEVEL FILES BYTES LIVE HISTORY GARBAGE",
+        "n1 active - 16MiB - - -",
+        "n1 0 3 384MiB 84MiB 0B 300MiB",
+        "n1 1 0 0B 0B 0B 0B",
+        "n2 active - 16MiB - - -",
+        "n2 0 3 384MiB 84MiB 0B 300MiB",
+        "n2 1 0 0B 0B 0B 0B",
         "n1: space amplification 2.50 (400MiB for 160MiB live)",
         "n1: 7 jobs finished, 3GiB copied, 21 files deleted",
         "n2: space amplification 2.50 (400MiB for 160MiB live)",
         "n2: space delayed, limit 400MiB, 20MiB of garbage pinned, 1 write delayed, 3 rejected",
-        "n2: unsorted: 300MiB of log (limit 512MiB), 2 files with the same keys (limit 12)",
+        "n2: collects files that are 63% garbage",
+        "n2: 300MiB of log is due for sorting; scans have earned 12MiB towards another 512MiB",
+        "n2: scans have paid for merging 2 files with the same keys; a merge needs more than 8",
         "n2: 7 jobs finished, 3GiB copied, 21 files deleted",
     ];
     assert_eq!(status.words(), expected);
@@ -146,8 +152,9 @@ fn the_output_of_a_job_and_the_history_are_shown_separately() {
     let lines = node.run(&["gc", "status", "--details"]).words();
     for line in [
         "n1 running 400MiB 10MiB 150MiB 300MiB - 0B",
-        "n1 active - 1MiB - -",
-        "n1 1 incoming - 15MiB - -",
+        "n1: space amplification 2.50 (400MiB for 10MiB live and 150MiB of history)",
+        "n1 active - 1MiB - - -",
+        "n1 1 incoming - 15MiB - - -",
     ] {
         assert!(lines.iter().any(|found| found == line), "{line}: {lines:?}");
     }
@@ -230,8 +237,8 @@ fn status_as_json() {
         "requested": true,
         "levels": [
             { "level": 0, "files": 3, "bytes": 384 << 20, "live_bytes": 84 << 20,
-              "garbage_bytes": 300 << 20 },
-            { "level": 1, "files": 0, "bytes": 0, "live_bytes": 0, "garbage_bytes": 0 },
+              "garbage_bytes": 300 << 20, "history_bytes": 0 },
+            { "level": 1, "files": 0, "bytes": 0, "live_bytes": 0, "garbage_bytes": 0, "history_bytes": 0 },
         ],
         "file_bytes": 400 << 20,
         "live_bytes": 160 << 20,
@@ -253,7 +260,10 @@ fn status_as_json() {
             "state": "normal", "limit_bytes": 1 << 30, "pinned_garbage_bytes": 0, "disk_free_bytes": 0,
             "disk_reserve_bytes": 0, "disk_low": false, "writes_delayed": 0, "writes_rejected": 0,
         },
-        "debt": { "l0_bytes": 0, "l0_bytes_max": 0, "overlap": 0, "overlap_max": 0 },
+        "debt": {
+            "l0_bytes": 0, "l0_bytes_max": 0, "overlap": 0, "overlap_max": 0, "unpaid_bytes": 0,
+            "credit_bytes": 0, "garbage_percent": 0,
+        },
         "history": null,
         "cluster_id": "0000000000000abc",
         "node_id": 1,

@@ -12,20 +12,14 @@ use super::segment_stat::KeyRange;
 pub enum GcReason {
     /// The inputs have no live bytes: nothing is copied, and there is no output.
     Empty,
-    /// The store is close to its space amplification limit.
-    SpaceBound,
-    /// A segment has more garbage than [`super::Limits::garbage_per_mille`].
+    /// The garbage of the inputs pays for their copy.
     Garbage,
-    /// Unsorted log segments exceed [`super::Limits::l0_debt_per_mille`].
+    /// Credit or a request pays for sorting log segments into runs of L1.
     L0Debt,
-    /// More value segments than [`super::Limits::overlap_max`] cover one key.
+    /// Credit or a request pays for merging runs that overlap into L2.
     Overlap,
     /// Many value segments are far below their usual size.
     SmallFiles,
-    /// The store has outgrown its memory: see [`super::Limits::for_background`].
-    Background,
-    /// A manual run sorts the whole store: see [`super::plan_full`].
-    Full,
     /// The input is corrupt. The store plans these jobs itself.
     Repair,
 }
@@ -34,13 +28,10 @@ impl fmt::Display for GcReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             GcReason::Empty => "no live bytes",
-            GcReason::SpaceBound => "space bound",
             GcReason::Garbage => "garbage",
             GcReason::L0Debt => "L0 debt",
             GcReason::Overlap => "overlap",
             GcReason::SmallFiles => "small files",
-            GcReason::Background => "background",
-            GcReason::Full => "full",
             GcReason::Repair => "repair",
         })
     }

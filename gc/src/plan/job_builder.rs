@@ -16,6 +16,21 @@ pub(super) struct JobBuilder<'a> {
 }
 
 impl<'a> JobBuilder<'a> {
+    /// Returns a job with the first of `stats` that [fit](Self::fits).
+    pub(super) fn filled(
+        stats: impl Iterator<Item = &'a SegmentStat>,
+        copy_bytes_max: u64,
+    ) -> JobBuilder<'a> {
+        let mut job = JobBuilder::default();
+        for stat in stats {
+            if !job.fits(stat, copy_bytes_max) {
+                break;
+            }
+            job.push(stat);
+        }
+        job
+    }
+
     pub(super) fn push(&mut self, stat: &'a SegmentStat) {
         self.inputs.push(stat);
         self.input_bytes += stat.bytes;
@@ -39,10 +54,11 @@ impl<'a> JobBuilder<'a> {
         let split_keys = key_ranges.as_deref().map(|ranges| split_keys(ranges, levels));
         let mut inputs: Vec<_> = self.inputs.iter().map(|stat| stat.id).collect();
         inputs.sort_unstable();
+        let has_bottom_input = self.inputs.iter().any(|stat| stat.level == LEVEL_BOTTOM);
         GcJob {
             reason,
             inputs,
-            output_level: if reason == GcReason::Full {
+            output_level: if reason == GcReason::Overlap || has_bottom_input {
                 LEVEL_BOTTOM
             } else {
                 LEVEL_RUNS

@@ -3,10 +3,10 @@
 use super::limits::Limits;
 use super::segment_stat::{SegmentStat, Usage, from_per_mille, to_per_mille};
 
-/// GC starts at this share of the allowed garbage. Starting earlier would copy more values that clients are
-/// about to overwrite.
+/// From this share of the allowed garbage on, GC pays the full price for garbage. Paying it earlier would
+/// copy more values that clients are about to overwrite.
 pub(crate) const START_SHARE: f64 = 0.6;
-/// Above this share, GC runs without pauses and puts freeing space before sorting.
+/// Above this share, GC runs without pauses.
 pub(crate) const URGENT_SHARE: f64 = 0.7;
 
 /// How close the store is to its space limit. All sizes are in bytes.
@@ -35,24 +35,9 @@ impl Pressure {
         self.file_bytes.saturating_sub(self.base_bytes) as f64 / self.allowed_bytes() as f64
     }
 
-    /// Returns the file size at which GC gets priority over clients.
-    pub(super) fn urgent_bytes(&self) -> u64 {
-        self.base_bytes + (self.allowed_bytes() as f64 * URGENT_SHARE) as u64
-    }
-
-    /// Returns the space that a large job may take without giving GC priority. If clients start to overwrite
-    /// during the job, its outputs also fit next to the garbage that accumulates before GC speeds up.
-    pub(super) fn spare_bytes(&self) -> u64 {
-        let above_start = (self.allowed_bytes() as f64 * (1.0 - START_SHARE)) as u64;
-        self.urgent_bytes()
-            .saturating_sub(self.file_bytes)
-            .min(above_start)
-    }
-
-    /// Returns [`Limits::job_per_mille`] in bytes.
+    /// Returns the bytes that an automatic job copies: an eighth of the allowed garbage.
     pub(super) fn usual_job_bytes(&self, limits: &Limits) -> u64 {
-        from_per_mille(self.limit_bytes - self.live_bytes, limits.job_per_mille.into())
-            .min(limits.job_bytes_max)
+        ((self.limit_bytes - self.live_bytes) / 8).min(limits.job_bytes_max)
     }
 
     /// Returns the most that a job may copy, if it would like to copy `wanted_bytes`.

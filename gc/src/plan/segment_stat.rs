@@ -7,7 +7,7 @@ use nezha_vlog::SegmentId;
 pub const LEVEL_LOG: u8 = 0;
 /// Level of sorted runs, which may overlap each other.
 pub const LEVEL_RUNS: u8 = 1;
-/// Level of the bottom run, whose segments do not overlap.
+/// Level of merged runs, which may overlap too, but earn no credit.
 pub const LEVEL_BOTTOM: u8 = 2;
 /// Level for the values of the history. Each segment holds values from a single bucket, and is not sorted by
 /// key.
@@ -38,10 +38,10 @@ pub struct SegmentStat {
     /// Size of the header, block index and trailer, or 0 for a log segment. A rewrite would write them again,
     /// so they do not count as garbage.
     pub overhead_bytes: u64,
-    /// File size divided by the number of value records.
-    pub mean_record_bytes: u64,
-    /// Bytes that scans have read from the segment since the store was opened.
-    pub scanned_bytes: u64,
+    /// Length of a typical record: the median of a sample of the file's bytes, or else the mean.
+    pub record_bytes: u64,
+    /// What scans have [earned](crate::credit::earned) for the segment since the store was opened.
+    pub credit_bytes: u64,
     /// Key range of a sorted segment; `None` in L0 and L3.
     pub keys: Option<KeyRange>,
     /// Whether a job may collect the segment now: it is neither obsolete nor corrupt, and Raft does not need

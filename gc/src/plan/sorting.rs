@@ -1,69 +1,87 @@
-//! Jobs that sort: they turn log segments into L1 runs, and merge runs where too many overlap.
+//! Jobs that move values down: they sort log segments into runs of L1, and merge runs into L2.
 //!
-//! The same two rules serve scans, a store that has outgrown its memory, and a manual run that has no space
-//! for the full job. Only the [`Limits`] differ, which say which segments count and how much disorder may
-//! stay.
-//!
-//! Merges are tiered: they combine segments with similar key ranges. Each merge narrows a segment's key range
-//! by its *fan-in*, the mean number of inputs that cover a key, so the number of times a value is copied
-//! grows only with the logarithm of the store size. Merging into a single bottom run has no such bound: in a
-//! large store, one segment of a new run overlaps more of that run than a job may copy.
+//! A merge combines segments with similar key ranges, and narrows them by its *fan-in*, the mean number of
+//! inputs that cover a key. Credit pays for only one merge of a value, so the search looks for the highest
+//! fan-in. A manual run merges everything at once if the disk has space for that, and otherwise repeats the
+//! search until no overlap is left.
 
-use super::debt::Debt;
-use super::job::GcReason;
+use super::Planner;
 use super::job_builder::JobBuilder;
-use super::levels::Levels;
-use super::limits::{FINISHED_OVERLAP_MAX, Limits};
-use super::pressure::Pressure;
+use super::limits::Limits;
 use super::segment_stat::SegmentStat;
+use crate::credit::FREE_READS;
 
-/// A merge with a lower fan-in narrows key ranges too little to be worth the copying, unless it finishes a
-/// sort.
-const FAN_IN_MIN: f64 = 2.5;
 /// The inputs of a merge differ in width by at most this factor, unless there are only two. Otherwise every
 /// merge of a few small runs would also rewrite the large one below them.
 const WIDTH_RATIO_MAX: usize = 4;
 
-/// Returns the job for the part of `debt` that is further over its limit, or else for the other part.
-pub(super) fn next_job<'a>(
-    levels: &Levels<'a>,
-    debt: &Debt,
-    pressure: &Pressure,
-    limits: &Limits,
-) -> Option<(GcReason, JobBuilder<'a>)> {
-    let mut wanted_bytes = pressure.usual_job_bytes(limits);
-    if limits.sorts_in_large_jobs {
-        wanted_bytes = pressure.spare_bytes().clamp(wanted_bytes, limits.job_bytes_max);
-    }
-    let copy_bytes_max = pressure.copy_bytes_max(wanted_bytes, limits);
-    let batch = || Some((GcReason::L0Debt, log_batch(levels, debt, limits, copy_bytes_max)?));
-    let merge = || Some((GcReason::Overlap, merge(levels, debt, limits, copy_bytes_max)?));
-    if debt.overlap_per_mille() > debt.l0_per_mille() {
-        merge().or_else(batch)
-    } else {
-        batch().or_else(merge)
-    }
+/// Returns how many segments may cover one key without being merged.
+pub(super) fn overlap_max(limits: &Limits) -> u64 {
+    if limits.is_requested { 1 } else { FREE_READS }
 }
 
-/// Sorts the oldest log segments until the debt falls to half its limit. Leaving the newer ones gives their
-/// values time to be overwritten, which saves copying them.
-fn log_batch<'a>(
-    levels: &Levels<'a>,
-    debt: &Debt,
-    limits: &Limits,
-    copy_bytes_max: u64,
-) -> Option<JobBuilder<'a>> {
-    if debt.l0_bytes <= debt.l0_bytes_max {
-        return None;
+impl<'a> Planner<'a> {
+    /// Sorts the oldest log segments that are paid for.
+    pub(super) fn log_batch(&self) -> Option<JobBuilder<'a>> {
+        let stats = self.levels.l0.iter().copied();
+        let paid = stats.filter(|stat| self.rule.pays_by_credit(stat));
+        Some(JobBuilder::filled(paid, self.copy_bytes_max())).filter(|job| job.len() > 0)
     }
-    let mut job = JobBuilder::default();
-    for stat in levels.l0.iter().filter(|stat| limits.should_sort(stat)) {
-        if debt.l0_bytes - job.input_bytes <= debt.l0_bytes_max / 2 || !job.fits(stat, copy_bytes_max) {
-            break;
+
+    /// Merges the [best inputs](best_inputs) at one key, and continues to the right while the job has room.
+    ///
+    /// The inputs end at different keys, so the outputs at both ends of a merge are sparse. Continuing with
+    /// the segments of a similar width leaves fewer such ends.
+    pub(super) fn merge(&self) -> Option<JobBuilder<'a>> {
+        let spans = self.paid_spans();
+        let mut copy_bytes_max = self.copy_bytes_max();
+        if self.limits.is_requested {
+            // Larger jobs save passes, which is worth exceeding the space limit for a while.
+            copy_bytes_max = self
+                .limits
+                .requested_merge_bytes_max
+                .min(self.limits.available_bytes / 2);
+            let all = overlapping(&spans);
+            if all.len() > 0 && all.copy_bytes <= copy_bytes_max {
+                return Some(all);
+            }
         }
-        job.push(stat);
+        let inputs = best_inputs(&spans, self.limits, copy_bytes_max);
+        let similar_widths = inputs.first()?.width() / 2..=inputs.last()?.width() * 2;
+        let start = inputs.iter().map(|input| input.start).min()?;
+        let mut end = inputs.iter().map(|input| input.end).max()?;
+        let mut job = JobBuilder::default();
+        inputs.iter().for_each(|input| job.push(input.stat));
+        for span in spans {
+            let is_input = inputs.iter().any(|input| input.stat.id == span.stat.id);
+            if is_input || span.end <= start || !similar_widths.contains(&span.width()) {
+                continue;
+            }
+            if span.start >= end || !job.fits(span.stat, copy_bytes_max) {
+                break;
+            }
+            job.push(span.stat);
+            end = end.max(span.end);
+        }
+        Some(job)
     }
-    Some(job)
+
+    /// Returns the spans of the sorted segments whose merge is paid for, ordered by their start.
+    fn paid_spans(&self) -> Vec<Span<'a>> {
+        let mut segments = self.levels.sorted.clone();
+        segments.retain(|segment| segment.stat.eligible && self.rule.pays_by_credit(segment.stat));
+        let mut keys = Vec::from_iter(
+            segments
+                .iter()
+                .flat_map(|segment| [&segment.keys.first, &segment.keys.last]),
+        );
+        keys.sort_unstable();
+        Vec::from_iter(segments.iter().map(|segment| Span {
+            stat: segment.stat,
+            start: keys.partition_point(|key| **key < segment.keys.first),
+            end: keys.partition_point(|key| **key <= segment.keys.last),
+        }))
+    }
 }
 
 /// The key range of a segment, as positions among the first and last keys of all segments to merge.
@@ -80,61 +98,23 @@ impl Span<'_> {
     }
 }
 
-/// Returns the spans of the sorted segments that a job may merge, ordered by their start.
-fn spans<'a>(levels: &Levels<'a>, limits: &Limits) -> Vec<Span<'a>> {
-    let mut segments = levels.sorted.clone();
-    segments.retain(|segment| segment.stat.eligible && limits.should_sort(segment.stat));
-    let mut keys = Vec::from_iter(
-        segments
-            .iter()
-            .flat_map(|segment| [&segment.keys.first, &segment.keys.last]),
-    );
-    keys.sort_unstable();
-    Vec::from_iter(segments.iter().map(|segment| Span {
-        stat: segment.stat,
-        start: keys.partition_point(|key| **key < segment.keys.first),
-        end: keys.partition_point(|key| **key <= segment.keys.last),
-    }))
-}
-
-/// Merges the [best inputs](best_inputs) at one key, and continues to the right while the job has room.
-///
-/// The inputs end at different keys, so the outputs at both ends of a merge are sparse, and may have to be
-/// merged again. Continuing with the segments of a similar width leaves fewer such ends.
-fn merge<'a>(
-    levels: &Levels<'a>,
-    debt: &Debt,
-    limits: &Limits,
-    copy_bytes_max: u64,
-) -> Option<JobBuilder<'a>> {
-    if debt.overlap <= debt.overlap_max {
-        return None;
-    }
-    let spans = spans(levels, limits);
-    let inputs = best_inputs(&spans, limits, copy_bytes_max);
-    let similar_widths = inputs.first()?.width() / 2..=inputs.last()?.width() * 2;
-    let start = inputs.iter().map(|input| input.start).min()?;
-    let mut end = inputs.iter().map(|input| input.end).max()?;
+/// Returns a job with all `spans` that overlap another.
+fn overlapping<'a>(spans: &[Span<'a>]) -> JobBuilder<'a> {
     let mut job = JobBuilder::default();
-    inputs.iter().for_each(|input| job.push(input.stat));
-    for span in spans {
-        let is_input = inputs.iter().any(|input| input.stat.id == span.stat.id);
-        if is_input || span.end <= start || !similar_widths.contains(&span.width()) {
-            continue;
+    let mut end = 0;
+    for (span, later) in spans.iter().zip(1..) {
+        if span.start < end || spans.get(later).is_some_and(|next| next.start < span.end) {
+            job.push(span.stat);
         }
-        if span.start >= end || !job.fits(span.stat, copy_bytes_max) {
-            break;
-        }
-        job.push(span.stat);
         end = end.max(span.end);
     }
-    Some(job)
+    job
 }
 
 /// Returns the inputs with the highest fan-in at a key that too many segments cover, from narrow to wide.
 ///
 /// At each such key, the search adds the covering segments to a job from narrow to wide, because one wide
-/// input can spread the outputs over far more keys. For example, with `overlap_max` 3:
+/// input can spread the outputs over far more keys. For example, with a limit of three:
 ///
 /// ```text
 /// position  0 1 2 3 4 5 6 7 8 9
@@ -149,11 +129,7 @@ fn merge<'a>(
 /// and E, which leaves two segments at `k`.
 fn best_inputs<'a>(spans: &[Span<'a>], limits: &Limits, copy_bytes_max: u64) -> Vec<Span<'a>> {
     let mut best = Vec::new();
-    let mut best_fan_in = if limits.overlap_max > FINISHED_OVERLAP_MAX {
-        FAN_IN_MIN
-    } else {
-        1.0
-    };
+    let mut best_fan_in = 1.0;
     let mut covering = Vec::<Span<'a>>::new();
     let mut added = 0;
     for span in spans {
@@ -166,7 +142,7 @@ fn best_inputs<'a>(spans: &[Span<'a>], limits: &Limits, copy_bytes_max: u64) -> 
         }
         added = 0;
         covering.retain(|other| other.end > span.start);
-        if covering.len() <= limits.overlap_max as usize {
+        if covering.len() as u64 <= overlap_max(limits) {
             continue;
         }
         covering.sort_by_key(Span::width);

@@ -1,7 +1,7 @@
 //! Goal: each rule of the planner decides as documented.
 //! Method: a small store for each rule and the exact expected job, which `check_job` verifies as well.
 
-mod background;
+mod bound;
 mod contract;
 mod scans;
 mod scenarios;
@@ -18,25 +18,13 @@ use super::{
 
 const SEGMENT: u64 = 1000;
 
-/// Limits that are never exceeded. Each test lowers one.
+/// Limits with ample space.
 fn limits() -> Limits {
     Limits {
-        garbage_per_mille: 1000,
-        garbage_batch_per_mille: 0,
-        l0_debt_per_mille: 0,
-        l0_debt_bytes_min: 100 * SEGMENT,
-        unsorted_record_bytes_min: 100,
-        overlap_max: 100,
-        space_amplification_max_per_mille: 2000,
         space_floor_bytes: 200 * SEGMENT,
-        job_per_mille: 125,
-        sorts_in_large_jobs: false,
         job_bytes_max: 100 * SEGMENT,
         segment_bytes: SEGMENT,
-        scanned_per_mille: 0,
-        history_headroom_bytes: 0,
-        available_bytes: u64::MAX,
-        unsorted_history_per_mille: 500,
+        ..Limits::default()
     }
 }
 
@@ -47,8 +35,8 @@ fn log(number: u64, live_bytes: u64) -> SegmentStat {
         bytes: SEGMENT,
         live_bytes,
         overhead_bytes: 0,
-        mean_record_bytes: 0,
-        scanned_bytes: 0,
+        record_bytes: 0,
+        credit_bytes: 0,
         history_value_bytes: 0,
         keys: None,
         eligible: true,
@@ -62,8 +50,8 @@ fn sorted(level: u8, number: u64, keys: (&'static str, &'static str), live_bytes
         bytes: SEGMENT,
         live_bytes,
         overhead_bytes: 0,
-        mean_record_bytes: 0,
-        scanned_bytes: 0,
+        record_bytes: 0,
+        credit_bytes: 0,
         history_value_bytes: 0,
         keys: Some(range(keys)),
         eligible: true,
@@ -83,6 +71,10 @@ fn run(number: u64, first: &'static str, last: &'static str) -> SegmentStat {
 
 fn bottom(number: u64, first: &'static str, last: &'static str) -> SegmentStat {
     sorted(LEVEL_BOTTOM, number, (first, last), 900)
+}
+
+fn with_credit(credit_bytes: u64, stat: SegmentStat) -> SegmentStat {
+    SegmentStat { credit_bytes, ..stat }
 }
 
 fn ineligible(stat: SegmentStat) -> SegmentStat {
@@ -159,94 +151,94 @@ fn a_pinned_file_without_live_bytes_covers_no_key() {
     // The input of a finished job, which a scan still pins, and the output that replaced it.
     let stats = [
         ineligible(sorted(LEVEL_BOTTOM, 1, ("a", "z"), 0)),
-        bottom(2, "a", "m"),
+        sorted(LEVEL_BOTTOM, 2, ("a", "m"), SEGMENT),
     ];
-    assert_eq!(
-        planned(
-            &stats,
-            &Limits {
-                overlap_max: 1,
-                ..limits()
-            }
-        ),
-        None
-    );
+    assert_eq!(planned(&stats, &limits().manual()), None);
 }
 
 #[test]
-fn the_oldest_log_segments_are_collected_until_half_the_debt_is_left() {
-    let limits = Limits {
-        l0_debt_bytes_min: 4 * SEGMENT,
-        ..limits()
-    };
-    let mut stats: Vec<SegmentStat> = (1..=4).map(|number| log(number, 900)).collect();
-    assert_eq!(planned(&stats, &limits), None);
-    stats.push(log(5, 900));
-    stats.push(ineligible(log(6, 900)));
+fn a_log_segment_is_sorted_once_credit_and_garbage_pay_for_it() {
+    let mut stats = [log(1, 1000), log(2, 1000), log(3, 500)];
+    stats[0].credit_bytes = 999;
+    assert_eq!(planned(&stats, &limits()), None);
+    assert_eq!(summarize(planned(&stats, &limits().manual())).1, [-1, -2, -3]);
+    stats[1].credit_bytes = 1000;
+    // At this price, its garbage is worth one byte.
+    stats[2].credit_bytes = 499;
+    let job = summarize(planned(&stats, &limits()));
+    assert_eq!(job, (GcReason::L0Debt, vec![-2, -3], vec![]));
+    let active = ineligible(with_credit(20, log(4, 50)));
+    let debt = debt(&stats, Some(&active), usage(&stats), &limits());
     assert_eq!(
-        summarize(planned(&stats, &limits)),
-        (GcReason::L0Debt, vec![-1, -2, -3], vec![])
+        (debt.paid_bytes, debt.unpaid_bytes, debt.credit_bytes),
+        (1500, 1050, 1019)
     );
-    // Ineligible segments are no debt. Otherwise each new segment would be collected alone.
-    stats[0] = ineligible(stats[0].clone());
-    assert_eq!(planned(&stats, &limits), None);
-    stats.push(log(7, 900));
-    assert_eq!(
-        summarize(planned(&stats, &limits)),
-        (GcReason::L0Debt, vec![-2, -3, -4], vec![])
-    );
-    let debt = debt(&stats, usage(&stats), &limits);
-    assert_eq!((debt.l0_bytes, debt.l0_bytes_max), (5 * SEGMENT, 4 * SEGMENT));
+    stats[1].eligible = false;
+    assert_eq!(summarize(planned(&stats, &limits())).1, [-3]);
 }
 
 #[test]
-fn log_segments_with_long_records_stay_unsorted() {
-    let limits = Limits {
-        l0_debt_bytes_min: SEGMENT,
-        ..limits()
-    };
-    let mut stats: Vec<SegmentStat> = (1..=4).map(|number| log(number, 900)).collect();
-    stats.iter_mut().for_each(|stat| stat.mean_record_bytes = 100);
-    assert_eq!(planned(&stats, &limits), None);
-    let job = planned(&stats, &limits.manual());
-    assert_eq!(
-        job.map(|job| job.inputs.len()),
-        Some(4),
-        "a manual run sorts them"
-    );
-    stats[1].mean_record_bytes = 99;
-    stats[2].mean_record_bytes = 99;
-    assert_eq!(
-        summarize(planned(&stats, &limits)),
-        (GcReason::L0Debt, vec![-2, -3], vec![])
-    );
-    // Regression: with many long records, the limit for short ones was never exceeded.
-    stats.extend((5..=20).map(|number| SegmentStat {
-        mean_record_bytes: 100,
-        history_value_bytes: 0,
-        ..log(number, 900)
-    }));
-    let relative = Limits {
-        l0_debt_per_mille: 500,
-        ..limits
-    };
-    assert_eq!(planned(&stats, &relative).map(|job| job.inputs.len()), Some(2));
+fn only_small_records_get_credit() {
+    for (record_bytes, history_value_bytes, credit_bytes, is_beyond_memory, is_sorted) in [
+        (16 << 10, 0, 0, false, false),
+        (16 << 10, 0, 0, true, true),
+        (16 << 10, 501, 0, true, false),
+        (17 << 10, 0, 0, true, false),
+        (17 << 10, 0, 1000, true, true),
+        (32 << 10, 0, 1000, true, false),
+    ] {
+        let stats = [SegmentStat {
+            record_bytes,
+            history_value_bytes,
+            credit_bytes,
+            ..log(1, 1000)
+        }];
+        let limits = Limits {
+            is_beyond_memory,
+            ..limits()
+        };
+        assert_eq!(planned(&stats, &limits).is_some(), is_sorted, "{stats:?}");
+        assert!(planned(&stats, &limits.manual()).is_some());
+    }
 }
 
 #[test]
-fn only_scanned_log_segments_are_sorted() {
-    let limits = Limits {
-        l0_debt_bytes_min: 0,
-        scanned_per_mille: 500,
-        ..limits()
+fn credit_merges_more_than_eight_runs_of_l1_and_none_of_l2() {
+    let runs = |level, count| {
+        Vec::from_iter((1..=count).map(|number| with_credit(900, sorted(level, number, ("a", "z"), 900))))
     };
-    let mut stats = [log(1, 900), log(2, 900), log(3, 900)];
-    stats[0].scanned_bytes = 449;
-    assert_eq!(planned(&stats, &limits), None);
-    assert_eq!(summarize(planned(&stats, &limits.manual())).1, [-1, -2, -3]);
-    stats[1].scanned_bytes = 450;
-    assert_eq!(summarize(planned(&stats, &limits)).1, [-2]);
-    assert_eq!(debt(&stats, usage(&stats), &limits).l0_bytes, SEGMENT);
+    assert_eq!(planned(&runs(LEVEL_RUNS, 8), &limits()), None);
+    let job = planned(&runs(LEVEL_RUNS, 9), &limits()).unwrap();
+    assert_eq!((job.inputs.len(), job.output_level), (9, LEVEL_BOTTOM));
+    assert_eq!(planned(&runs(LEVEL_BOTTOM, 20), &limits()), None);
+}
+
+#[test]
+fn the_price_of_garbage_rises_with_the_garbage() {
+    for (case, file_bytes, per_mille, available_bytes, garbage_percent) in [
+        ("no garbage", 1000, 2000, u64::MAX, 100),
+        ("a quarter of the allowance", 1250, 2000, u64::MAX, 80),
+        ("gc is needed", 1600, 2000, u64::MAX, 50),
+        ("beyond the limit", 5000, 2000, u64::MAX, 50),
+        ("a low limit", 1400, 1500, u64::MAX, 17),
+        ("a full disk", 1010, 2000, 0, 3),
+    ] {
+        let limits = Limits {
+            space_amplification_max_per_mille: per_mille,
+            space_floor_bytes: 0,
+            available_bytes,
+            ..limits()
+        };
+        let usage = Usage {
+            file_bytes,
+            live_bytes: 1000,
+        };
+        assert_eq!(
+            debt(&[], None, usage, &limits).garbage_percent,
+            garbage_percent,
+            "{case}"
+        );
+    }
 }
 
 #[test]
@@ -259,11 +251,7 @@ fn the_outputs_of_a_rewrite_span_no_segment_that_stays() {
         bottom(4, "g", "h"),
         garbage(5, "i", "j"),
     ];
-    let limits = Limits {
-        garbage_per_mille: 700,
-        ..limits()
-    };
-    let job = planned(&stats, &limits).unwrap();
+    let job = planned(&stats, &limits().garbage_only()).unwrap();
     assert_eq!((job.copy_bytes, job.freed_bytes), (600, 2400));
     assert_eq!(
         job.key_ranges,
@@ -273,12 +261,13 @@ fn the_outputs_of_a_rewrite_span_no_segment_that_stays() {
         summarize(Some(job)),
         (GcReason::Garbage, vec![1, 2, 5], vec!["i".into()])
     );
-    // It would free too little.
-    let limits = Limits {
-        garbage_batch_per_mille: 13,
-        ..limits
-    };
-    assert_eq!(planned(&stats, &limits), None);
+}
+
+#[test]
+fn a_job_that_frees_little_waits_while_there_is_space() {
+    let stats = Vec::from_iter((1..=7).map(|number| log(number, 10)));
+    assert_eq!(planned(&stats[..6], &limits()), None);
+    assert_eq!(summarize(planned(&stats, &limits())).0, GcReason::Garbage);
 }
 
 #[test]
@@ -292,7 +281,6 @@ fn header_block_index_and_trailer_are_not_garbage() {
 
 #[test]
 fn a_merge_continues_with_overlapping_neighbours() {
-    // The segments of L2 overlap each other, as after an interrupted full job.
     let mut stats = [
         bottom(1, "a", "b"),
         bottom(2, "c", "f"),
@@ -300,23 +288,21 @@ fn a_merge_continues_with_overlapping_neighbours() {
         run(4, "g", "m"),
         bottom(5, "n", "z"),
     ];
-    let limits = Limits {
-        overlap_max: 1,
-        ..limits()
-    };
+    let limits = limits().manual();
     let job = planned(&stats, &limits).unwrap();
     assert_eq!(job.key_ranges, Some(vec![range(("c", "m"))]));
     assert_eq!(summarize(Some(job)), (GcReason::Overlap, vec![2, 3, 4], vec![]));
-    assert_eq!(debt(&stats, usage(&stats), &limits).overlap, 2);
+    assert_eq!(debt(&stats, None, usage(&stats), &limits).overlap, 2);
     stats[1].eligible = false;
     assert_eq!(summarize(planned(&stats, &limits)).1, [3, 4]);
 }
 
 #[test]
 fn small_runs_are_merged_without_the_large_one_below_them() {
+    // Merging all of them at once does not fit.
     let limits = Limits {
-        overlap_max: 3,
-        ..limits()
+        available_bytes: 8 * SEGMENT,
+        ..limits().manual()
     };
     let mut stats = vec![run(1, "a", "z"), run(2, "a", "z"), run(3, "a", "z")];
     let keys = [("b", "c"), ("d", "e"), ("f", "g")];
@@ -335,27 +321,23 @@ fn near_the_space_limit_the_job_that_frees_most_is_chosen() {
         ..limits()
     };
     let mut stats = vec![
-        log(1, 700),
-        log(2, 700),
+        log(1, 500),
+        log(2, 501),
         run(3, "a", "z"),
-        bottom(4, "a", "k"),
-        bottom(5, "l", "z"),
+        sorted(LEVEL_RUNS, 4, ("a", "z"), 300),
     ];
-    stats.push(sorted(LEVEL_RUNS, 6, ("a", "z"), 300));
     let now = Usage {
         file_bytes: 9000,
         live_bytes: 4400,
     };
     let job = plan(&stats, now, &limits).unwrap();
     check_job(&job, &stats, now, &limits);
-    assert_eq!(summarize(Some(job)), (GcReason::SpaceBound, vec![6], vec![]));
-    stats[5].eligible = false;
-    // The next one has more than half of the average garbage. The others have less, so rewriting them would
-    // not help.
+    assert_eq!(summarize(Some(job)), (GcReason::Garbage, vec![4], vec![]));
+    stats[3].eligible = false;
     let job = plan(&stats, now, &limits).unwrap();
-    assert_eq!(summarize(Some(job)), (GcReason::SpaceBound, vec![-1], vec![]));
-    let rest = &stats[2..];
-    assert_eq!(plan(rest, now, &limits), None);
+    assert_eq!(summarize(Some(job)), (GcReason::Garbage, vec![-1], vec![]));
+    // The others would copy more than they free.
+    assert_eq!(plan(&stats[1..], now, &limits), None);
 }
 
 #[test]

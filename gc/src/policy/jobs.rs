@@ -1,4 +1,4 @@
-//! Decides which job the worker runs next, and whether its running job must stop.
+//! Decides which job the worker runs next, and whether it must first seal the active log segment.
 //!
 //! The planner finds the job. This module chooses the segments and the limits that the planner sees.
 
@@ -9,9 +9,9 @@ use nezha_vlog::SegmentId;
 use super::measure::Measurements;
 use super::readers::Readers;
 use super::state::{Settings, State};
-use crate::plan::{GcJob, GcReason, LEVEL_BOTTOM, Pressure, SegmentStat, plan, plan_empty, plan_full};
+use crate::plan::{GcJob, LEVEL_LOG, Pressure, SegmentStat, pays_for_sealing, plan, plan_empty};
 
-/// Sealing the active log segment early is only worthwhile if it holds at least this much garbage, in bytes.
+/// The active log segment is sealed for its garbage only if it holds at least this much, in bytes.
 pub const SEALED_GARBAGE_MIN: u64 = 256 << 10;
 
 /// The kind of job that the worker requests.
@@ -32,7 +32,6 @@ pub struct ManualRun {
     segments: BTreeSet<SegmentId>,
     /// Segments that hold copies of their values. The run merges these too, but ignores new garbage in them.
     outputs: BTreeSet<SegmentId>,
-    has_had_full_job: bool,
 }
 
 impl ManualRun {
@@ -44,7 +43,6 @@ impl ManualRun {
     /// Adds a job's outputs to the run if they hold its values. Call this after every job, even an
     /// interrupted one.
     pub fn record_job(&mut self, job: &GcJob, outputs: impl Iterator<Item = SegmentId>) {
-        self.has_had_full_job |= job.reason == GcReason::Full;
         let has_old_input = job.inputs.iter().any(|id| self.segments.contains(id));
         if has_old_input || job.inputs.iter().all(|id| self.covers(id)) {
             self.outputs.extend(outputs);
@@ -55,10 +53,9 @@ impl ManualRun {
         self.segments.contains(id) || self.outputs.contains(id)
     }
 
-    /// Returns the segments as the planner sees them for this run. The full job needs all of L2.
+    /// Returns the segments as the planner sees them for this run.
     fn select(&self, stats: &[SegmentStat]) -> Vec<SegmentStat> {
-        let is_selected = |stat: &&SegmentStat| self.covers(&stat.id) || stat.level == LEVEL_BOTTOM;
-        let mut selected = Vec::from_iter(stats.iter().filter(is_selected).cloned());
+        let mut selected = Vec::from_iter(stats.iter().filter(|stat| self.covers(&stat.id)).cloned());
         for stat in &mut selected {
             if stat.eligible && !self.segments.contains(&stat.id) {
                 stat.overhead_bytes += stat.garbage_bytes();
@@ -76,9 +73,8 @@ pub(super) struct Jobs {
     pub(super) is_postponed: bool,
     /// A client's request would have a job if the disk had more space.
     pub(super) lacks_space: bool,
-    pub(super) stops_running: bool,
-    /// The active log segment must be sealed, so that a job can free its garbage or sort it for scans.
-    pub(super) seals_log: bool,
+    /// See [`Decisions::seals_log`](super::Decisions::seals_log).
+    pub(super) seals_log: Option<u64>,
     /// The store needs GC, but the planner has found no job.
     pub(super) lacks_needed_job: bool,
     /// An incoming snapshot lacks space, and GC cannot free any more.
@@ -121,13 +117,15 @@ pub(super) fn decide(
     // A later snapshot must wait for a new search.
     last_search.found_no_garbage &= state.lacks_snapshot_space();
 
+    let must_seal = |active: &&SegmentStat| {
+        state.allows_automatic_gc(settings)
+            && (needs_active_garbage(state, pressure) || scans_need(active, state, measured, pressure))
+    };
     Jobs {
         lacks_space: job.is_none() && has_requested_work(settings, state, measured),
         next: job,
         is_postponed,
-        stops_running: must_stop_running_job(state, measured),
-        seals_log: state.allows_automatic_gc(settings)
-            && (needs_active_garbage(state, pressure) || scans_need_active_segment(state, measured)),
+        seals_log: state.active.as_ref().filter(must_seal).map(|active| active.bytes),
         lacks_needed_job: last_search.lacks_needed_job,
         is_gc_exhausted: state.lacks_snapshot_space() && !can_free_more(settings, state, last_search),
     }
@@ -143,16 +141,6 @@ fn has_requested_work(settings: &Settings, state: &State, measured: &Measurement
     choose(settings, state, &state.segments, &unlimited, false).is_some()
 }
 
-/// Full and background jobs free no space until they finish, so they stop when the disk is filling. Sorting
-/// in the background is also pointless if a snapshot will replace the store.
-fn must_stop_running_job(state: &State, measured: &Measurements) -> bool {
-    match state.worker.running.map(|job| job.reason) {
-        Some(GcReason::Full) => measured.is_disk_filling(),
-        Some(GcReason::Background) => measured.is_disk_filling() || state.needs_snapshot,
-        _ => false,
-    }
-}
-
 /// Whether an incoming snapshot or the space limit needs the garbage in the active log segment.
 fn needs_active_garbage(state: &State, pressure: &Pressure) -> bool {
     let garbage_bytes = state.active_garbage_bytes();
@@ -162,9 +150,16 @@ fn needs_active_garbage(state: &State, pressure: &Pressure) -> bool {
     state.lacks_snapshot_space() || (pressure.needs_gc() && garbage_bytes >= pressure.allowed_bytes() / 2)
 }
 
-/// Whether scans need the active log segment sorted, and the disk has space for that.
-fn scans_need_active_segment(state: &State, measured: &Measurements) -> bool {
-    !measured.is_disk_filling() && state.must_sort_active(&measured.limits_for_scans)
+/// Whether the `active` log segment should be sealed, so that a job can sort it.
+fn scans_need(active: &SegmentStat, state: &State, measured: &Measurements, pressure: &Pressure) -> bool {
+    // The job flushes the index, and every fourth flush may make RocksDB rewrite it. That must not cost more
+    // than clients have written in the meantime.
+    let pays_for_flush = active.bytes >= state.index_bytes / 4;
+    // If Raft still needs an older segment, it would keep this one too.
+    let is_pinned = |stat: &SegmentStat| stat.level == LEVEL_LOG && stat.live_bytes > 0 && !stat.eligible;
+    pays_for_flush
+        && pays_for_sealing(active, pressure, &measured.limits)
+        && !state.segments.iter().any(is_pinned)
 }
 
 /// Whether an incoming snapshot can expect more space from GC.
@@ -221,17 +216,11 @@ fn choose(
         JobRequest::Automatic if !state.allows_automatic_gc(settings) => None,
         JobRequest::Automatic if waits_for_reader => plan_empty(stats),
         JobRequest::Automatic if state.lacks_snapshot_space() => plan(stats, usage, &limits.garbage_only()),
-        JobRequest::Automatic if is_disk_short => plan(stats, usage, &limits.without_sorting()),
-        JobRequest::Automatic => plan(stats, usage, &measured.limits_for_scans),
+        JobRequest::Automatic => plan(stats, usage, limits),
         JobRequest::ManualRun(run) if is_disk_short => {
             plan(&run.select(stats), usage, &limits.garbage_only())
         }
-        JobRequest::ManualRun(run) => {
-            let stats = run.select(stats);
-            let limits = limits.manual();
-            let full = plan_full(&stats, &limits).filter(|_| !run.has_had_full_job);
-            full.or_else(|| plan(&stats, usage, &limits))
-        }
+        JobRequest::ManualRun(run) => plan(&run.select(stats), usage, &limits.manual()),
         JobRequest::Reclaim(segments) => {
             let mut stats = stats.to_vec();
             for stat in &mut stats {

@@ -1,32 +1,26 @@
 //! Turns a member's counters into the rates and limits that the later phases work with.
 
-use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use super::state::{JobReport, Settings, State};
 use crate::plan::{GcReason, Limits};
 
-/// Pins are revoked and full jobs stop this long before writes would fill the disk, because GC needs time to
+/// Pins are revoked and sorting ends this long before writes would fill the disk, because GC needs time to
 /// free space.
 const LEAD_TIME: Duration = Duration::from_secs(10);
 /// The write rate is averaged over this period. If it passes without a write, GC runs without pauses.
 const WRITE_PERIOD: Duration = Duration::from_secs(1);
-/// Sorting for scans follows the mean write rate over this period, so that it does not finish in every short
-/// pause of a writer.
-const MEAN_WRITE_PERIOD: Duration = Duration::from_secs(30);
 /// In the moving average of the GC rate, each job weighs this much relative to its successor.
 const JOB_DECAY: f64 = 0.8;
 
 /// The result of [`measure`].
 #[derive(Clone)]
 pub(super) struct Measurements {
-    /// The planner's limits, adjusted to the disk and the history.
+    /// The planner's limits, adjusted to the disk, the memory and the history.
     pub(super) limits: Limits,
-    /// The same for automatic jobs, which sort what scans have read.
-    pub(super) limits_for_scans: Limits,
     /// Recent write rate, in bytes per second.
     pub(super) write_rate: f64,
-    /// Clients have stopped writing.
+    /// No client needs the disk: writes have stopped, and no get is waiting for it.
     pub(super) is_idle: bool,
     /// Bytes that GC frees per second of work, if known.
     pub(super) gc_rate: Option<f64>,
@@ -38,11 +32,6 @@ impl Measurements {
     pub(super) fn expected_bytes(&self) -> u64 {
         (self.write_rate * LEAD_TIME.as_secs_f64()) as u64
     }
-
-    /// Whether writes will use up the available space within [`LEAD_TIME`].
-    pub(super) fn is_disk_filling(&self) -> bool {
-        self.limits.available_bytes <= self.expected_bytes()
-    }
 }
 
 /// Adds `state` to the running averages in `rates`, and returns the current values.
@@ -52,22 +41,23 @@ pub(super) fn measure(settings: &Settings, state: &State, rates: &mut Rates) -> 
         history_headroom_bytes: state.history.bytes_max.saturating_sub(state.history.value_bytes),
         available_bytes: state.disk.available_after(0),
         segment_bytes: settings.limits.segment_bytes.min(state.disk.value_segment_bytes),
+        // A quarter of the memory is the cache of the index.
+        is_beyond_memory: settings.memory_bytes > 0 && state.usage.live_bytes > settings.memory_bytes / 4 * 3,
         ..settings.limits.clone()
     };
-    let is_idle = rates.is_idle(state.now);
-    let mut limits_for_scans = limits.for_scans(state.usage, rates.mean_write_rate());
-    limits_for_scans.sorts_in_large_jobs |= is_idle;
-    // Such a job keeps its disk space until it finishes, however much clients start to write meanwhile.
-    let large_job_bytes = limits.job_bytes_max.min(state.usage.live_bytes / 2);
-    limits_for_scans.sorts_in_large_jobs &= large_job_bytes <= limits.available_bytes / 8;
-    Measurements {
+    let mut measured = Measurements {
         limits,
-        limits_for_scans,
         write_rate: rates.write_rate(),
-        is_idle,
+        is_idle: rates.has_no_writes(state.now) && state.waiting_gets == 0,
         gc_rate: rates.gc_rate(state.worker.running),
         garbage_change,
+    };
+    // A sort takes space until it ends, and is pointless if a snapshot will replace the store.
+    if measured.limits.available_bytes <= measured.expected_bytes() || state.needs_snapshot {
+        measured.limits.sorts = false;
+        measured.limits.requested_merge_bytes_max = measured.limits.job_bytes_max;
     }
+    measured
 }
 
 /// The change of the garbage since the previous decision, in bytes.
@@ -95,8 +85,6 @@ pub(super) struct Rates {
     previous: Option<Sample>,
     written_at: Option<Instant>,
     write_rate: f64,
-    /// The time and size of the writes within [`MEAN_WRITE_PERIOD`], oldest first.
-    recent_writes: VecDeque<(Instant, u64)>,
     /// Weighted sums over the recent jobs that were chosen for their garbage.
     freed_bytes: f64,
     busy_seconds: f64,
@@ -106,10 +94,7 @@ impl Rates {
     fn update(&mut self, state: &State) -> GarbageChange {
         let finished = &state.worker.finished;
         for job in finished {
-            if matches!(
-                job.reason,
-                GcReason::Empty | GcReason::SpaceBound | GcReason::Garbage
-            ) {
+            if matches!(job.reason, GcReason::Empty | GcReason::Garbage) {
                 self.freed_bytes = self.freed_bytes * JOB_DECAY + job.freed_bytes as f64;
                 self.busy_seconds = self.busy_seconds * JOB_DECAY + job.busy.as_secs_f64();
             }
@@ -126,10 +111,7 @@ impl Rates {
         let written = now.written_bytes - before.written_bytes;
         if written > 0 {
             self.written_at = Some(now.at);
-            self.recent_writes.push_back((now.at, written));
         }
-        self.recent_writes
-            .retain(|(at, _)| now.at - *at < MEAN_WRITE_PERIOD);
         let period = WRITE_PERIOD.as_secs_f64();
         let elapsed = (now.at - before.at).as_secs_f64();
         self.write_rate = (self.write_rate * period + written as f64) / (period + elapsed);
@@ -147,14 +129,8 @@ impl Rates {
         self.write_rate
     }
 
-    /// Returns the rate of writes over [`MEAN_WRITE_PERIOD`], in bytes per second.
-    pub(super) fn mean_write_rate(&self) -> u64 {
-        let written: u64 = self.recent_writes.iter().map(|(_, bytes)| bytes).sum();
-        written / MEAN_WRITE_PERIOD.as_secs()
-    }
-
     /// Whether clients have stopped writing.
-    fn is_idle(&self, now: Instant) -> bool {
+    fn has_no_writes(&self, now: Instant) -> bool {
         self.written_at.is_none_or(|at| now - at >= WRITE_PERIOD)
     }
 

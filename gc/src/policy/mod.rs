@@ -25,11 +25,10 @@
 //! |---|---|---|
 //! | Measure | How fast are writers and GC, and how much space is left? | `measure.rs` |
 //! | Pins | How much log may be purged, and which readers are revoked? | `purge_point.rs`, `readers.rs` |
-//! | Job | Which job runs next? If none is needed, should one sort? | `jobs.rs`, `background.rs` |
+//! | Job | Which job runs next? | `jobs.rs` |
 //! | Pace | How fast may GC and writers go? | `pace.rs` |
 //! | History | How much history fits on the members' disks? | `history.rs` |
 
-mod background;
 mod catch_up;
 mod history;
 mod jobs;
@@ -56,7 +55,7 @@ pub use state::{
     SegmentEnd, Settings, State, Worker,
 };
 
-use crate::plan::{GcJob, Pressure, pressure};
+use crate::plan::{GcJob, Limits, Pressure, pressure};
 
 /// Longest time between two decisions.
 pub const INTERVAL_MAX: Duration = Duration::from_millis(300);
@@ -70,10 +69,10 @@ pub struct Decisions {
     pub is_job_postponed: bool,
     /// A client's request has work left, but the disk has no space for its next job.
     pub lacks_job_space: bool,
-    /// Seal the active log segment, so that a job can free its garbage or sort it.
-    pub seals_log: bool,
-    /// Stop the running full or background job. Such a job frees nothing until it finishes, so it must stop
-    /// when the disk is filling up. A background job also stops if a snapshot will replace the store.
+    /// Seal the active log segment, so that a job can free its garbage or sort it. The value is its size in
+    /// bytes: a smaller segment is a new one, and must stay.
+    pub seals_log: Option<u64>,
+    /// Stop the running merge of a manual run. It frees nothing until it ends, and the disk is filling up.
     pub stops_job: bool,
     /// The GC rate limit: a job pauses for this many seconds per second of work.
     pub pause_ratio: f64,
@@ -100,6 +99,8 @@ pub struct Decisions {
     pub waits_for_reader: bool,
     /// GC has priority over clients.
     pub is_urgent: bool,
+    /// The limits of automatic jobs, adjusted to the member's state.
+    pub limits: Limits,
     carried: Carried,
 }
 
@@ -110,7 +111,6 @@ struct Carried {
     log_progress: purge_point::LogProgress,
     reader_wait: readers::ReaderWait,
     last_search: jobs::LastSearch,
-    sort_rate: background::SortRate,
     writer_share: pace::WriterShare,
     history: history::Trend,
 }
@@ -124,11 +124,6 @@ impl Decisions {
     /// Returns how much disk space must be added before GC can free any more, in bytes; usually 0.
     pub fn missing_job_bytes(&self) -> u64 {
         self.carried.last_search.missing_bytes
-    }
-
-    /// Returns the write rate for [`Limits::for_scans`](crate::plan::Limits::for_scans), in bytes per second.
-    pub fn mean_write_rate(&self) -> u64 {
-        self.carried.rates.mean_write_rate()
     }
 
     /// Returns the recent rate of writes, in bytes per second.
@@ -148,7 +143,6 @@ pub fn decide(settings: &Settings, mut state: State, previous: &Decisions) -> De
         log_progress,
         reader_wait,
         last_search,
-        sort_rate,
         writer_share,
         history,
     } = &mut carried;
@@ -169,7 +163,6 @@ pub fn decide(settings: &Settings, mut state: State, previous: &Decisions) -> De
     // Job.
     let jobs = jobs::decide(settings, &state, &measured, &pressure, &readers, last_search);
     reader_wait.record_plan(&state.worker, jobs.next.as_ref());
-    let sorting = background::decide(settings, &state, &measured, &pressure, &jobs, sort_rate);
 
     // Pace.
     let pace = pace::decide(settings, &state, &measured, &pressure, &jobs, writer_share);
@@ -178,12 +171,14 @@ pub fn decide(settings: &Settings, mut state: State, previous: &Decisions) -> De
     let history_limit = history.decide(settings.history, &state);
 
     Decisions {
-        job: jobs.next.or(sorting.job),
+        job: jobs.next,
         is_job_postponed: jobs.is_postponed,
         lacks_job_space: jobs.lacks_space,
-        seals_log: jobs.seals_log || sorting.seals_log,
-        stops_job: jobs.stops_running,
-        pause_ratio: sorting.pause_ratio.unwrap_or(pace.pause_ratio),
+        seals_log: jobs.seals_log,
+        stops_job: state
+            .worker
+            .merges_more_than(measured.limits.requested_merge_bytes_max),
+        pause_ratio: pace.pause_ratio,
         purge_point: purge.point,
         is_gc_exhausted: jobs.is_gc_exhausted,
         revoked_readers: readers.revoked,
@@ -195,6 +190,7 @@ pub fn decide(settings: &Settings, mut state: State, previous: &Decisions) -> De
         usable_bytes: purge.usable_bytes,
         waits_for_reader: readers.blocks_gc,
         is_urgent: pace.is_urgent,
+        limits: measured.limits,
         carried,
     }
 }

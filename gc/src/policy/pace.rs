@@ -4,7 +4,7 @@
 //!
 //! | Share of the allowed garbage | GC | Writers may go |
 //! |---|---|---|
-//! | 60 % | starts, and works a quarter of the time | at full speed |
+//! | up to 60 % | works a quarter of the time, unless clients leave the disk idle | at full speed |
 //! | 70 % | works without pauses | at full speed |
 //! | 76 % | | twice as fast as GC frees space |
 //! | 80 % | | as fast as GC frees space |
@@ -17,7 +17,7 @@ use super::jobs::Jobs;
 use super::measure::{GarbageChange, Measurements};
 use super::pins::long_readers;
 use super::state::{Settings, State};
-use crate::plan::{GcReason, Pressure, START_SHARE, URGENT_SHARE};
+use crate::plan::{Pressure, START_SHARE, URGENT_SHARE};
 
 /// Writers are not slowed below this share of the allowed garbage.
 const PACED_SHARE: f64 = 0.72;
@@ -51,7 +51,7 @@ pub(super) fn decide(
     jobs: &Jobs,
     writer_share: &mut WriterShare,
 ) -> Pace {
-    let is_gc_working = state.allows_automatic_gc(settings) && !is_gc_blocked(state, jobs);
+    let is_gc_working = state.allows_automatic_gc(settings) && !is_gc_blocked(state, measured, jobs);
     writer_share.update(pressure, measured.garbage_change, is_gc_working);
     let gc_rate = measured.gc_rate.filter(|_| is_gc_working);
     Pace {
@@ -63,10 +63,10 @@ pub(super) fn decide(
 }
 
 /// Whether GC frees no space for now, however long writers wait.
-fn is_gc_blocked(state: &State, jobs: &Jobs) -> bool {
+fn is_gc_blocked(state: &State, measured: &Measurements, jobs: &Jobs) -> bool {
     state.worker.has_failed
         || long_readers(state).next().is_some()
-        || state.worker.runs(GcReason::Full)
+        || state.worker.merges_more_than(measured.limits.job_bytes_max)
         || jobs.lacks_needed_job
 }
 

@@ -15,7 +15,7 @@ use super::catch_up::CatchUps;
 use super::measure::Measurements;
 use super::pins::{LONG_PIN, can_collect, is_needed, must_yield};
 use super::state::{LogHolder, LogPin, LogUsage, Settings, State};
-use crate::plan::{GARBAGE_PER_MILLE_MIN, Limits, pressure};
+use crate::plan::{Limits, PRICE_MAX, pressure};
 
 /// The last log entry that may be purged.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -28,7 +28,9 @@ pub struct PurgePoint {
 
 impl PurgePoint {
     fn before<'a>(log: &LogUsage, pins: impl Iterator<Item = &'a LogPin>) -> PurgePoint {
-        let first = pins.min_by_key(|pin| (pin.index, !matches!(pin.holder, LogHolder::Snapshot(_))));
+        // A snapshot or a backup also holds back the members and the leader, so it is the cause to name.
+        let is_member = |pin: &LogPin| matches!(pin.holder, LogHolder::Member(_) | LogHolder::Leader);
+        let first = pins.min_by_key(|pin| (pin.index, is_member(pin)));
         let index = first.map_or(log.applied, |pin| pin.index.max(log.purged));
         PurgePoint {
             index: index.min(log.applied),
@@ -69,7 +71,7 @@ impl Garbage {
         let keeps = purge_point.keeps(&state.log);
         let mut garbage = Garbage::default();
         for stat in &state.segments {
-            if stat.garbage_per_mille() < GARBAGE_PER_MILLE_MIN {
+            if stat.live_bytes as f64 > PRICE_MAX * stat.garbage_bytes() as f64 {
                 continue;
             }
             if keeps(stat.id) {

@@ -6,7 +6,7 @@ use nezha_vlog::SegmentId;
 
 use super::history::HistoryLimit;
 use super::jobs::JobRequest;
-use crate::plan::{GcReason, Limits, SegmentStat, Usage, needs_active_segment};
+use crate::plan::{GcReason, Limits, SegmentStat, Usage};
 
 /// The member's options that affect disk space.
 #[derive(Debug, Clone, Default)]
@@ -16,11 +16,11 @@ pub struct Settings {
     /// Most garbage that the log keeps for a member that makes no progress, and most log that it keeps for a
     /// backup.
     pub lagging_log_bytes_max: u64,
-    /// The member's memory size, or 0 if unknown. A store that outgrows it is sorted in the background.
+    /// The member's memory size, or 0 if unknown. See [`Limits::is_beyond_memory`].
     pub memory_bytes: u64,
     /// The history limit that applies while disk space is ample.
     pub history: HistoryLimit,
-    /// Limits that start a job and bound its size.
+    /// The space limit, and the size of a job.
     pub limits: Limits,
 }
 
@@ -37,6 +37,8 @@ pub struct State {
     pub active: Option<SegmentStat>,
     /// Size of the segments that GC or a snapshot has replaced, but that are still pinned.
     pub obsolete_bytes: u64,
+    /// Size of the table files of the index.
+    pub index_bytes: u64,
     /// Estimated size of the old index entries and table files that open readers keep.
     pub pinned_index_bytes: u64,
     /// Size of the current keys and values, without the history.
@@ -69,12 +71,6 @@ impl State {
 
     pub(super) fn active_garbage_bytes(&self) -> u64 {
         self.active.as_ref().map_or(0, SegmentStat::garbage_bytes)
-    }
-
-    /// Whether the active log segment must be sealed, so that a job can sort it within `limits`.
-    pub(super) fn must_sort_active(&self, limits: &Limits) -> bool {
-        let needs = |active| needs_active_segment(active, &self.segments, self.usage, limits);
-        self.active.as_ref().is_some_and(needs)
     }
 
     /// Whether an incoming snapshot does not fit next to the store.
@@ -205,8 +201,6 @@ pub struct Worker {
     pub is_paused: bool,
     /// The last job has failed.
     pub has_failed: bool,
-    /// A manual run, a `Defragment` or a repair is waiting for the worker.
-    pub has_waiting_work: bool,
     /// The worker is ready for a job of this kind.
     pub request: Option<JobRequest>,
     /// Progress of the running job; `None` if no job runs.
@@ -220,9 +214,10 @@ impl Worker {
         matches!(self.request, Some(JobRequest::Automatic))
     }
 
-    /// Whether a job that was chosen for `reason` is running.
-    pub(super) fn runs(&self, reason: GcReason) -> bool {
-        self.running.is_some_and(|job| job.reason == reason)
+    /// Whether the running job is a merge that copies more than `bytes`.
+    pub(super) fn merges_more_than(&self, bytes: u64) -> bool {
+        self.running
+            .is_some_and(|job| job.reason == GcReason::Overlap && job.copy_bytes > bytes)
     }
 
     /// Returns the size that the running job's outputs will reach, in bytes; 0 until it has begun to read.

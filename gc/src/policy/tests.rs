@@ -21,8 +21,8 @@ fn segment(number: u64) -> SegmentStat {
         live_bytes: 5 * MIB,
         history_value_bytes: 0,
         overhead_bytes: 0,
-        mean_record_bytes: 0,
-        scanned_bytes: 0,
+        record_bytes: 0,
+        credit_bytes: 0,
         keys: None,
         eligible: true,
     }
@@ -41,6 +41,7 @@ fn member(available_mib: u64) -> State {
         active: None,
         data_bytes: 0,
         written_bytes: 0,
+        index_bytes: 0,
         pinned_index_bytes: 0,
         waiting_gets: 0,
         needs_snapshot: false,
@@ -102,30 +103,19 @@ fn outgrown() -> (Settings, State) {
 }
 
 #[test]
-fn only_short_values_beyond_the_memory_are_sorted_in_the_background() {
+fn a_store_beyond_its_memory_is_sorted_unless_something_else_matters_more() {
     let sorts = |change: fn(&mut Settings, &mut State)| {
         let (mut settings, mut state) = outgrown();
-        state.active = Some(SegmentStat {
-            live_bytes: 2 * MIB,
-            ..segment(11)
-        });
-        state.usage.live_bytes += 2 * MIB;
         change(&mut settings, &mut state);
-        let decisions = decide(&settings, state, &Decisions::default());
-        assert_eq!(decisions.seals_log, decisions.job.is_some());
-        decisions.seals_log
+        let job = decide(&settings, state, &Decisions::default()).job;
+        job.is_some_and(|job| job.reason == GcReason::L0Debt)
     };
     assert!(sorts(|_, _| ()));
     assert!(!sorts(|settings, _| settings.memory_bytes = 70 * MIB));
     assert!(!sorts(|settings, _| settings.memory_bytes = 0));
     assert!(!sorts(|settings, _| settings.is_automatic = false));
-    assert!(!sorts(|_, state| state.worker.has_waiting_work = true));
     assert!(!sorts(|_, state| state.needs_snapshot = true));
-    assert!(!sorts(|_, state| {
-        for stat in state.segments.iter_mut().chain(&mut state.active) {
-            stat.mean_record_bytes = 16 << 10;
-        }
-    }));
+    assert!(!sorts(|_, state| state.disk.free_bytes = state.disk.needed_bytes));
     assert!(!sorts(|_, state| state.readers.push(Reader {
         id: 1,
         age: LONG_PIN,
@@ -133,90 +123,54 @@ fn only_short_values_beyond_the_memory_are_sorted_in_the_background() {
     })));
 }
 
-/// Regression: a background job continued, and its copies used up the reserve of the disk. It also sorted a
-/// store that a snapshot was replacing.
+/// Regression: a large job continued, and its copies used up the reserve of the disk.
 #[test]
-fn jobs_that_only_sort_stop_on_a_short_disk_and_for_a_snapshot() {
-    let stops = |reason, available_mib, needs_snapshot| {
+fn only_a_large_merge_stops_on_a_short_disk() {
+    for (reason, copy_mib, available_mib, expected) in [
+        (GcReason::Overlap, 3000, 0, true),
+        (GcReason::Overlap, 3000, 100, false),
+        (GcReason::Overlap, 2000, 0, false),
+        (GcReason::Garbage, 3000, 0, false),
+    ] {
         let mut state = member(available_mib);
-        state.needs_snapshot = needs_snapshot;
         state.worker.running = Some(JobReport {
             reason,
-            copy_bytes: 10 * MIB,
+            copy_bytes: copy_mib * MIB,
             freed_bytes: 0,
             read_bytes: 0,
             copied_bytes: 0,
             busy: Duration::ZERO,
         });
-        decide(&settings(), state, &Decisions::default()).stops_job
-    };
-    for (reason, available_mib, needs_snapshot, expected) in [
-        (GcReason::Background, 0, false, true),
-        (GcReason::Full, 0, false, true),
-        (GcReason::Garbage, 0, false, false),
-        (GcReason::Background, 100, false, false),
-        (GcReason::Background, 100, true, true),
-        (GcReason::Garbage, 100, true, false),
-    ] {
-        let case = format!("{reason}, {available_mib} MiB, snapshot: {needs_snapshot}");
-        assert_eq!(stops(reason, available_mib, needs_snapshot), expected, "{case}");
-    }
-}
-
-#[test]
-fn background_jobs_yield_to_heavy_writes() {
-    let job = JobReport {
-        reason: GcReason::Background,
-        copy_bytes: 0,
-        freed_bytes: 0,
-        read_bytes: 160 * MIB,
-        copied_bytes: 0,
-        busy: Duration::from_secs(1),
-    };
-    let (settings, mut state) = outgrown();
-    let mut decisions = decide(&settings, state.clone(), &Decisions::default());
-    for (case, seconds, mib_per_second, running, has_waiting_work, expected) in [
-        ("the rate is unknown", 9, 40, None, false, (true, 3.0)),
-        ("heavy", 9, 40, Some(job), false, (false, 32.0)),
-        ("a run waits", 9, 40, Some(job), true, (false, 3.0)),
-        ("light", 99, 3, Some(job), false, (false, 1.0)),
-        ("no further job", 9, 40, None, false, (false, 3.0)),
-        ("the load has ended", 1, 0, None, false, (true, 0.0)),
-        ("the rate has expired", 600, 40, None, false, (true, 3.0)),
-    ] {
-        state.now += Duration::from_secs(seconds);
-        state.written_bytes += seconds * mib_per_second * MIB;
-        state.worker.running = running;
-        state.worker.has_waiting_work = has_waiting_work;
-        decisions = decide(&settings, state.clone(), &decisions);
+        let [decisions] = decide_at(&state, [0]);
         assert_eq!(
-            (decisions.job.is_some(), decisions.pause_ratio.round()),
-            expected,
-            "{case}"
+            decisions.stops_job, expected,
+            "{reason}, {copy_mib}, {available_mib}"
         );
     }
 }
 
-/// Regression: a background job ran at full speed while gets waited for the same disk.
+/// Regression: a sort ran at full speed while gets waited for the same disk.
 #[test]
-fn background_jobs_yield_to_gets() {
-    let job = JobReport {
-        reason: GcReason::Background,
-        copy_bytes: 10 * MIB,
-        freed_bytes: 0,
-        read_bytes: 0,
-        copied_bytes: 0,
-        busy: Duration::ZERO,
-    };
-    for (waiting_gets, pause_ratio) in [(0, 0.0), (1, 3.0), (2, 32.0)] {
+fn jobs_yield_to_gets() {
+    for (waiting_gets, pause_ratio) in [(0, 0.0), (1, 3.0)] {
         let (settings, mut state) = outgrown();
         state.waiting_gets = waiting_gets;
-        let decisions = decide(&settings, state.clone(), &Decisions::default());
+        let decisions = decide(&settings, state, &Decisions::default());
         assert!(decisions.job.is_some(), "{waiting_gets} gets");
-        state.worker.running = Some(job);
-        let decisions = decide(&settings, state, &decisions);
         assert_eq!(decisions.pause_ratio, pause_ratio, "{waiting_gets} gets");
     }
+}
+
+/// Regression: the status blamed a lagging follower for the log that a backup kept.
+#[test]
+fn a_backup_is_named_before_the_leader_that_it_holds_back() {
+    let mut state = member(LARGE);
+    for holder in [LogHolder::Leader, LogHolder::Backup] {
+        let (index, bytes) = (8, 20 * MIB);
+        state.log.pins.push(LogPin { holder, index, bytes });
+    }
+    let [decisions] = decide_at(&state, [0]);
+    assert_eq!(decisions.purge_point.holder, Some(LogHolder::Backup));
 }
 
 #[test]
@@ -360,26 +314,22 @@ fn no_reader_ends_for_a_gc_that_does_not_run() {
 }
 
 #[test]
-fn the_active_segment_is_sealed_for_scans_only_if_they_read_it_and_it_can_be_sorted() {
-    let seals = |sealed_scanned, active_scanned, is_pinned: bool| {
-        let mut settings = settings();
-        settings.limits.l0_debt_bytes_min = MIB;
-        settings.limits.scanned_per_mille = 500;
-        let mut state = member(LARGE);
-        state
-            .segments
-            .iter_mut()
-            .for_each(|stat| stat.scanned_bytes = sealed_scanned);
+fn the_active_segment_is_sealed_for_scans_only_if_they_pay_for_the_job_and_it_can_run() {
+    let seals = |credit_mib: u64, index_mib: u64, is_pinned: bool| {
+        let (settings, mut state) = outgrown();
+        state.index_bytes = index_mib * MIB;
         state.segments[9].eligible = !is_pinned;
         state.active = Some(SegmentStat {
-            scanned_bytes: active_scanned,
+            credit_bytes: credit_mib * MIB,
+            eligible: false,
             ..segment(11)
         });
         decide(&settings, state, &Decisions::default()).seals_log
     };
-    assert!(seals(0, 5 * MIB, false));
-    assert!(!seals(5 * MIB, 0, false));
-    assert!(!seals(0, 5 * MIB, true));
+    assert_eq!(seals(9, 40, false), Some(10 * MIB));
+    assert_eq!(seals(8, 40, false), None);
+    assert_eq!(seals(9, 41, false), None);
+    assert_eq!(seals(9, 40, true), None);
 }
 
 #[test]
@@ -392,7 +342,7 @@ fn only_a_small_disk_seals_the_active_segment() {
             ..segment(11)
         });
         let [decisions] = decide_at(&state, [0]);
-        assert_eq!(decisions.seals_log, seals_log);
+        assert_eq!(decisions.seals_log.is_some(), seals_log);
     }
 }
 

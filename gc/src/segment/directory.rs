@@ -34,7 +34,7 @@ impl ValueSegments {
         ValueSegments::open_read_only(fs, dir, cache)
     }
 
-    /// Removes the incomplete segments and the spill files in `dir`. No job may be running.
+    /// Removes the temporary files in `dir`, such as incomplete segments. No job may be running.
     pub fn remove_temporary_files(fs: &dyn Fs, dir: &Path) -> Result<(), Error> {
         for name in fs.list(dir).map_err(Error::io("list", dir))? {
             if is_temporary(&name) {

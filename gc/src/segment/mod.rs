@@ -8,6 +8,7 @@ mod directory;
 mod error;
 pub mod format;
 mod reader;
+mod record_sample;
 #[cfg(test)]
 mod tests;
 mod writer;

@@ -371,7 +371,7 @@ impl ValueSegment {
         }
     }
 
-    fn read(&self, offset: u64, len: u64) -> Result<Bytes, Error> {
+    pub(super) fn read(&self, offset: u64, len: u64) -> Result<Bytes, Error> {
         let mut bytes = self.zeroed(offset, len)?;
         self.file()?
             .read_exact_at(&mut bytes, offset)

@@ -3,7 +3,6 @@
 use nezha_vlog::SegmentRecord;
 
 use super::Run;
-use crate::Error;
 
 /// The records of several runs in key order.
 pub(super) struct Merge<'a> {
@@ -13,28 +12,26 @@ pub(super) struct Merge<'a> {
 
 impl<'a> Merge<'a> {
     /// Blocking: reads the first record of each run.
-    pub(super) fn new(runs: Vec<Run<'a>>) -> Result<Merge<'a>, Error> {
+    pub(super) fn new(runs: impl Iterator<Item = Run<'a>>) -> Merge<'a> {
         let mut merge = Merge { runs: Vec::new() };
-        for run in runs {
-            merge.insert(run)?;
-        }
-        Ok(merge)
+        runs.for_each(|run| merge.insert(run));
+        merge
     }
 
-    fn insert(&mut self, mut run: Run<'a>) -> Result<(), Error> {
-        if let Some(record) = run.next().transpose()? {
+    fn insert(&mut self, mut run: Run<'a>) {
+        if let Some(record) = run.next() {
             let at = self.runs.partition_point(|(other, _)| other.key > record.key);
             self.runs.insert(at, (record, run));
         }
-        Ok(())
     }
 }
 
 impl Iterator for Merge<'_> {
-    type Item = Result<SegmentRecord, Error>;
+    type Item = SegmentRecord;
 
-    fn next(&mut self) -> Option<Self::Item> {
+    fn next(&mut self) -> Option<SegmentRecord> {
         let (record, run) = self.runs.pop()?;
-        Some(self.insert(run).map(|()| record))
+        self.insert(run);
+        Some(record)
     }
 }

@@ -1,16 +1,10 @@
-//! Goal: the sorter returns each record once, in key order, and leaves no file.
-//! Method: 5 MB of records, with memory for all of them, for one merge, and for several merges.
-
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+//! Goal: sorts and merges return each record once, in runs that are in key order and fit into the memory.
+//! Method: 5 MB of records, with memory for all of them, for half of them, and for very few.
 
 use bytes::Bytes;
-use nezha_vlog::fs::{CrashFs, Fs};
 use nezha_vlog::{SegmentId, ValueRef};
 
 use super::*;
-
-const DIR: &str = "/values";
 
 /// Returns records with repeated keys. Every tenth one has only its pointer.
 fn records() -> Vec<SegmentRecord> {
@@ -27,63 +21,26 @@ fn records() -> Vec<SegmentRecord> {
     (0..1400).map(record).collect()
 }
 
-fn spill(fs: &CrashFs, run: Run<'_>) -> Run<'static> {
-    let mut writer = SpillWriter::new(Arc::new(fs.clone()), Path::new(DIR));
-    for record in run {
-        writer.append(&record.unwrap()).unwrap();
-    }
-    writer.finish().unwrap()
-}
-
-fn filled(memory_bytes: u64) -> (CrashFs, Sorter<'static>) {
-    let fs = CrashFs::new();
-    fs.create_dir_all(Path::new(DIR)).unwrap();
-    let mut sorter = Sorter::new(memory_bytes);
-    for record in records() {
-        if let Some(run) = sorter.push(record) {
-            sorter.add_run(spill(&fs, run));
-        }
-        let buffered = sorter.buffer.iter().flat_map(|record| &record.bytes);
-        assert!(buffered.map(Bytes::len).sum::<usize>() as u64 <= memory_bytes);
-    }
-    while let Some(run) = sorter.take_overflow().unwrap() {
-        sorter.add_run(spill(&fs, run));
-    }
-    assert!(sorter.runs.len() as u64 <= (memory_bytes >> 20).max(2));
-    (fs, sorter)
-}
-
-fn files(fs: &CrashFs) -> Vec<PathBuf> {
-    fs.list(Path::new(DIR)).unwrap()
+/// Checks that `runs` are sorted and hold all records, and returns them.
+fn checked<'a>(runs: impl Iterator<Item = Run<'a>>) -> Vec<Vec<SegmentRecord>> {
+    let runs = Vec::from_iter(runs.map(Vec::from_iter));
+    assert!(runs.iter().all(|run| run.is_sorted_by_key(|record| &record.key)));
+    let mut all = runs.concat();
+    all.sort_by_key(|record| record.at);
+    assert!(all == records());
+    runs
 }
 
 #[test]
-fn any_memory_gives_all_records_in_key_order() {
-    for (memory_bytes, spills) in [(16 << 20, false), (3 << 20, true), (200 << 10, true)] {
-        let (fs, sorter) = filled(memory_bytes);
-        assert_eq!(!files(&fs).is_empty(), spills);
-        let mut run = sorter.finish().unwrap();
-        let mut sorted = Vec::from_iter(run.by_ref().map(Result::unwrap));
-        assert!(files(&fs).is_empty());
-        assert!(sorted.is_sorted_by_key(|record| &record.key));
-        sorted.sort_by_key(|record| record.at);
-        assert!(sorted == records(), "{memory_bytes} bytes of memory");
+fn any_memory_gives_all_records_in_sorted_runs() {
+    for (memory_bytes, sorted_runs, merged_runs) in [(16 << 20, 1, 1), (3 << 20, 2, 1), (200 << 10, 29, 15)] {
+        let mut sorter = Sorter::new(memory_bytes);
+        let mut runs = Vec::from_iter(records().into_iter().filter_map(|record| sorter.push(record)));
+        runs.push(sorter.take_run());
+        let runs = checked(runs.into_iter());
+        assert_eq!(runs.len(), sorted_runs, "{memory_bytes} bytes of memory");
+
+        let runs = runs.into_iter().map(|run| Box::new(run.into_iter()) as Run<'_>);
+        assert_eq!(checked(merge(runs.collect(), memory_bytes)).len(), merged_runs);
     }
-}
-
-#[test]
-fn a_stopped_sort_leaves_no_file() {
-    let (fs, sorter) = filled(200 << 10);
-    drop(sorter);
-    assert!(files(&fs).is_empty());
-}
-
-#[test]
-fn a_corrupt_spill_file_is_an_error() {
-    let (fs, sorter) = filled(3 << 20);
-    let file = fs.open_write(&Path::new(DIR).join(&files(&fs)[0])).unwrap();
-    file.write_all_at(b"wrong", 20).unwrap();
-    let error = sorter.finish().err().unwrap();
-    assert!(error.to_string().contains("checksum mismatch"), "{error}");
-    assert!(files(&fs).is_empty());
 }

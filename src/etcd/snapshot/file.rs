@@ -73,7 +73,7 @@ impl<'a> EtcdFile<'a> {
         out: &mut dyn Write,
     ) -> io::Result<()> {
         let mut rows = FilePass::new(self.view, Writer::new(out, layout)?);
-        let mut values = ValueReader::new(super_version);
+        let mut values = ValueReader::for_backup(super_version);
         self.for_each(|key, entry| {
             values.push(key, entry);
             rows.put_read_values(&mut values)

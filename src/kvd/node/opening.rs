@@ -302,7 +302,6 @@ pub(super) fn raft_settings(config: &Config, message_bytes_max: usize) -> RaftSe
 }
 
 pub(super) fn gc_settings(config: &Config) -> policy::Settings {
-    let defaults = Limits::default();
     policy::Settings {
         history: config.history.limit(),
         is_automatic: config.gc == GcMode::Auto,
@@ -311,9 +310,8 @@ pub(super) fn gc_settings(config: &Config) -> policy::Settings {
         limits: Limits {
             space_amplification_max_per_mille: config.space_amplification_max_per_mille,
             space_floor_bytes: config.space_floor_bytes,
-            l0_debt_bytes_min: defaults.l0_debt_bytes_min.min(config.space_floor_bytes / 2),
             segment_bytes: value_segment_bytes(config),
-            ..defaults
+            ..Limits::default()
         },
     }
 }

@@ -20,7 +20,7 @@ use nezha_gc::plan::{GcJob, LEVEL_HISTORY};
 use nezha_gc::sort::memory_in_vec;
 use nezha_vlog::SegmentId;
 
-use super::inputs::{read_inputs, spill_bytes};
+use super::inputs::read_inputs;
 use super::live_entries::{SearchEvent, Visitor, find_in_bucket, scan_index};
 use super::repair::{FetchRecords, RepairReader, RepairRow};
 use crate::index::ValueLocation;
@@ -100,9 +100,7 @@ fn run(
     let relocation_bytes_max = store.options().gc_memory_bytes / 4;
     let sorter_bytes = store.options().gc_memory_bytes - relocation_bytes_max;
     let current = store.current_value_bytes(&super_version, &inputs);
-    // The outputs reuse the space of the spill files.
-    let needed_bytes = job.copy_bytes.max(spill_bytes(job, &current, sorter_bytes));
-    let reservation = store.disk_usage().disk_budget().reserve(needed_bytes)?;
+    let reservation = store.disk_usage().disk_budget().reserve(job.copy_bytes)?;
     store.set_gc_output(job.copy_bytes);
     let mut rewriter = Rewriter {
         store,
@@ -121,7 +119,7 @@ fn run(
         store_replaced: false,
     };
     let mut flow = rewriter.copy_found(repair.as_mut(), on_step, |visit| {
-        read_inputs(store, &super_version, job, &current, sorter_bytes, visit)
+        read_inputs(&super_version, &current, sorter_bytes, visit)
     })?;
     // Current values are left only after a read error, or if a repair could not fetch them.
     let left_bytes: u64 = store.current_value_bytes(&super_version, &inputs).values().sum();

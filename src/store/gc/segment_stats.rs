@@ -32,7 +32,7 @@ pub struct StoreActivity {
     store: u64,
     log_writes: Seq,
     applied: Option<LogId>,
-    scanned_batches: u64,
+    credit_bytes: u64,
     corrupt_segments: usize,
     obsolete: usize,
 }
@@ -46,10 +46,30 @@ impl Store {
             store: super_version.number,
             log_writes: self.log.durable_seq(),
             applied: super_version.index.state().applied,
-            scanned_batches: super_version.scanned_batches.load(Ordering::Relaxed),
+            credit_bytes: super_version.scan_credit.total_bytes(),
             corrupt_segments: super_version.marks.quarantined().len(),
             obsolete,
         }
+    }
+
+    /// Samples the records of sealed `segments`, because their mean length hides large values among many
+    /// small ones. Returns whether a sample is new, and so may change the statistics.
+    ///
+    /// Blocking: reads a small part of each segment, once.
+    pub fn sample_records(&self, segments: &[SegmentId]) -> bool {
+        let mut has_new_sample = false;
+        for id in segments {
+            if !self.sampled_record_bytes.lock().contains_key(id) {
+                // The job reports an unreadable segment.
+                let bytes = match self.reader.super_version().values().get(*id) {
+                    Some(sorted) => sorted.median_record_bytes().unwrap_or(0),
+                    None => self.log.median_record_bytes(*id).unwrap_or(0),
+                };
+                self.sampled_record_bytes.lock().insert(*id, bytes);
+                has_new_sample = true;
+            }
+        }
+        has_new_sample
     }
 
     /// Returns the statistics of the live store.
@@ -64,11 +84,13 @@ impl Store {
         let history = super_version.history_value_bytes();
         // The two numbers may be from different commits.
         let history_of = |id: &SegmentId| history.get(id).map_or(0, |bytes| live_of(id).min(*bytes));
-        let scanned = {
-            let mut scanned = super_version.scanned_bytes.lock();
-            scanned.retain(|id, _| live.contains_key(id));
-            scanned.clone()
+        let credit = super_version.scan_credit.of_segments(&live);
+        let sampled = {
+            let mut sampled = self.sampled_record_bytes.lock();
+            sampled.retain(|id, _| live.contains_key(id));
+            sampled.clone()
         };
+        let sampled_of = |id: &SegmentId| sampled.get(id).copied().unwrap_or(0);
         let obsolete = self.obsolete_files().segments();
         let corrupt = self.reader.marks().quarantined();
         let is_eligible =
@@ -81,14 +103,15 @@ impl Store {
         let mut active = None;
         for segment in &segments {
             last = last.max(segment.last.unwrap_or(0));
+            let mean_bytes = segment.bytes / u64::from(segment.record_count.max(1));
             let stat = SegmentStat {
                 id: segment.id,
                 level: LEVEL_LOG,
                 bytes: segment.bytes,
                 live_bytes: live_of(&segment.id),
                 overhead_bytes: 0,
-                mean_record_bytes: segment.bytes / u64::from(segment.record_count.max(1)),
-                scanned_bytes: scanned.get(&segment.id).copied().unwrap_or(0),
+                record_bytes: mean_bytes.max(sampled_of(&segment.id)),
+                credit_bytes: credit.get(&segment.id).copied().unwrap_or(0),
                 history_value_bytes: history_of(&segment.id),
                 keys: None,
                 eligible: segment.sealed && last <= purgeable && is_eligible(&segment.id),
@@ -120,8 +143,8 @@ impl Store {
                 bytes: summary.file_bytes,
                 live_bytes: live_of(&summary.id),
                 overhead_bytes: summary.file_bytes - summary.record_bytes,
-                mean_record_bytes: summary.file_bytes / summary.records.max(1),
-                scanned_bytes: scanned.get(&summary.id).copied().unwrap_or(0),
+                record_bytes: (summary.file_bytes / summary.records.max(1)).max(sampled_of(&summary.id)),
+                credit_bytes: credit.get(&summary.id).copied().unwrap_or(0),
                 history_value_bytes: history_of(&summary.id),
                 keys: (summary.level != LEVEL_HISTORY).then_some(keys),
                 eligible: readable && is_eligible(&summary.id),

@@ -106,34 +106,6 @@ fn assert_no_obsolete_files(node: &Fixture) {
 }
 
 #[test]
-fn only_scans_of_clients_count_as_scanned_bytes() {
-    let (_fs, _engine, node) = filled(1);
-    let super_version = node.store.reader().super_version();
-    let mut all = Vec::new();
-    let mut visit = |item| {
-        if let ScanItem::Row { key, entry } = item {
-            all.push((key, entry));
-        }
-        ControlFlow::Continue(())
-    };
-    super_version.index().scan(&ScanRange::all(), &mut visit).unwrap();
-    let scanned_after = |mut reader: ValueReader, range: std::ops::Range<usize>| {
-        all[range]
-            .iter()
-            .for_each(|(key, entry)| reader.push(key.clone(), entry.clone()));
-        reader.submit();
-        while reader.pop().unwrap().is_some() {}
-        let stats = node.store.segment_stats(u64::MAX).unwrap().segments;
-        stats.iter().map(|stat| stat.scanned_bytes).sum::<u64>()
-    };
-    let client = || ValueReader::new(Arc::clone(&super_version));
-    let local = ValueReader::local(Arc::clone(&super_version));
-    assert_eq!(scanned_after(local, 0..all.len()), 0);
-    assert!((0..all.len()).all(|at| scanned_after(client(), at..at + 1) == 0));
-    assert!(scanned_after(client(), 0..all.len()) > 0);
-}
-
-#[test]
 fn gc_changes_no_read_and_frees_space() {
     let (fs, engine, mut node) = filled(1);
     let before = node.store.log().segments().len();

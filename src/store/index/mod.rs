@@ -298,6 +298,8 @@ pub(crate) const TOMBSTONE_BYTES: u64 = 24;
 /// Disk space that an index needs or wastes, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct IndexSpace {
+    /// Size of the table files.
+    pub table_bytes: u64,
     /// Free space for the next flush and the largest compaction.
     pub step_bytes: u64,
     /// Further space for compacting table files that are too large for this disk.

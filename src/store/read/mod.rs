@@ -3,5 +3,6 @@
 pub mod children;
 pub mod cursor;
 pub mod pins;
+pub(crate) mod scan_credit;
 pub mod super_version;
 pub mod value_reader;

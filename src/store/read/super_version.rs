@@ -12,9 +12,9 @@ use bytes::Bytes;
 use nezha_gc::plan::KeyRange;
 use nezha_gc::{ValueSegment, ValueSegments};
 use nezha_vlog::{Log, SegmentBytes, SegmentId, StoredValue, format};
-use parking_lot::Mutex;
 use rustix::io::Errno;
 
+use super::scan_credit::ScanCredit;
 use crate::error::StoreError;
 use crate::history::HistoryReader;
 use crate::index::{Index, IndexEntry, IndexError, IndexView, ValueLocation};
@@ -43,10 +43,7 @@ pub struct SuperVersion {
     /// Reads mark corrupt files here.
     pub(crate) marks: Arc<Marks>,
     pub(crate) remote_records: RemoteRecords,
-    /// Bytes that scans have read from each segment. GC sorts only segments that scans read.
-    pub(crate) scanned_bytes: Arc<Mutex<BTreeMap<SegmentId, u64>>>,
-    /// Number of batches that have added to `scanned_bytes`.
-    pub(crate) scanned_batches: Arc<AtomicU64>,
+    pub(crate) scan_credit: Arc<ScanCredit>,
     /// Number of threads that are in a blocking read for a get.
     pub(crate) waiting_gets: Arc<AtomicU64>,
 }
@@ -126,7 +123,7 @@ impl SuperVersion {
         })
     }
 
-    /// Returns the number of gets that are waiting for their value. Background sorting yields to them.
+    /// Returns the number of gets that are waiting for their value. GC yields to them.
     pub fn waiting_gets(&self) -> u64 {
         self.waiting_gets.load(Ordering::Relaxed)
     }

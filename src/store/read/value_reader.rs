@@ -24,9 +24,10 @@ mod read_plan;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use nezha_gc::credit::ScanRead;
+use nezha_gc::plan::{LEVEL_BOTTOM, LEVEL_LOG};
 use nezha_vlog::{SegmentBytes, SegmentId, StoredValue};
 
 use super::super_version::{REMOTE_RECORDS_MAX, ReadRemote, SuperVersion};
@@ -79,9 +80,11 @@ pub struct ValueReader {
 /// The use of the values.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReadKind {
-    /// The reads count as scanned bytes, for which GC sorts their segments.
+    /// The reads earn credit, for which GC sorts their segments.
     Scan,
-    /// The reads count as waiting gets, to which background sorting yields.
+    /// The reads count for nothing.
+    Backup,
+    /// The reads count as waiting gets, to which GC yields.
     Gets,
     /// Corrupt records fail, and are not read from other members.
     Local,
@@ -110,7 +113,7 @@ impl ValueRow {
 }
 
 impl ValueReader {
-    /// Creates a reader for index entries of `super_version`. It reads corrupt records from other members.
+    /// Creates a reader for a client's scan of `super_version`. It reads corrupt records from other members.
     pub fn new(super_version: Arc<SuperVersion>) -> ValueReader {
         ValueReader {
             super_version,
@@ -120,6 +123,14 @@ impl ValueReader {
             runs: BTreeMap::new(),
             draining: false,
             kind: ReadKind::Scan,
+        }
+    }
+
+    /// Creates a reader for a backup. Unlike a scan, it does not make GC sort the store.
+    pub fn for_backup(super_version: Arc<SuperVersion>) -> ValueReader {
+        ValueReader {
+            kind: ReadKind::Backup,
+            ..ValueReader::new(super_version)
         }
     }
 
@@ -222,24 +233,33 @@ impl ValueReader {
             }
             // Behind other batches, a copy of records that are in memory would only take more memory.
             batch.start(&self.super_version, self.submitted.is_empty());
-            self.count_scanned(batch.slots.len(), &batch.reads);
+            self.earn_credit(&batch.reads);
             self.current_bytes = 0;
             self.submitted.push_back(batch);
         }
     }
 
-    /// Adds the records of a scan's batch to the scanned bytes of their segments.
-    fn count_scanned(&self, rows: usize, reads: &[CoalescedRead]) {
-        // Sorting does not speed up the read of a single row.
-        if self.kind != ReadKind::Scan || rows <= 1 {
+    /// Credits the segments with the reads of a scan's batch that sorting would have saved.
+    fn earn_credit(&self, reads: &[CoalescedRead]) {
+        if self.kind != ReadKind::Scan {
             return;
         }
-        self.super_version.scanned_batches.fetch_add(1, Ordering::Relaxed);
-        let mut scanned_bytes = self.super_version.scanned_bytes.lock();
+        let mut scan_reads = Vec::with_capacity(reads.len());
         for reads in reads.chunk_by(|a, b| a.segment == b.segment) {
-            let bytes: u64 = reads.iter().map(|read| read.useful).sum();
-            *scanned_bytes.entry(reads[0].segment).or_default() += bytes;
+            let segment = reads[0].segment;
+            let level = if segment.is_log() {
+                LEVEL_LOG
+            } else {
+                let sorted = self.super_version.values().get(segment);
+                sorted.map_or(LEVEL_BOTTOM, |sorted| sorted.summary().level)
+            };
+            scan_reads.extend(reads.iter().map(|read| ScanRead {
+                segment,
+                level,
+                is_from_disk: read.is_from_disk,
+            }));
         }
+        self.super_version.scan_credit.add(&scan_reads);
     }
 }
 
@@ -325,6 +345,8 @@ impl ReadBatch {
             return;
         }
         let mut file = OpenSegment::default();
+        // A later batch is not read yet, so its first byte stands for all of it.
+        let mut is_cold = None;
         for number in 0..self.reads.len() {
             if self.reads[number].is_sequential {
                 continue;
@@ -336,6 +358,8 @@ impl ReadBatch {
             match is_next.then(|| bytes.try_read(span.clone())).flatten() {
                 Some(read) => self.set_read(number, &read),
                 None => {
+                    let probe = || bytes.try_read(span.start..span.start + 1).is_none();
+                    self.reads[number].is_from_disk = is_next || *is_cold.get_or_insert_with(probe);
                     bytes.prefetch(span);
                     self.is_waiting = true;
                 }

@@ -57,7 +57,7 @@ pub fn export_with_hash(
     let checksum = write_view(
         super_version,
         &*view,
-        ValueReader::new(Arc::clone(super_version)),
+        ValueReader::for_backup(Arc::clone(super_version)),
         true,
         out,
     )?;

@@ -28,7 +28,7 @@ const ENTRIES: u64 = 240;
 const COMPARE_INTERVAL: u64 = 60;
 
 /// Events that must happen in a run of all seeds.
-const EVENTS: [&str; 26] = [
+const EVENTS: [&str; 25] = [
     "transaction",
     "crash",
     "crash before the purge of an install",
@@ -43,7 +43,6 @@ const EVENTS: [&str; 26] = [
     "job: garbage",
     "job: no live bytes",
     "job: overlap",
-    "job: space bound",
     "overwrite",
     "precondition failed",
     "purged",

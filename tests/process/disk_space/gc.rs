@@ -243,7 +243,7 @@ fn an_open_scan_keeps_its_files_and_gives_them_back() {
 
 #[test]
 #[ignore = "slow"]
-fn new_keys_are_sorted_only_after_a_scan_or_on_request() {
+fn new_keys_are_sorted_only_after_many_scans_or_on_request() {
     let options = [SHORT_HISTORY, "--space-floor-bytes=8MiB"];
     let mut cluster = with_small_segments(Cluster::new(1), &options);
     cluster.start_all();
@@ -262,16 +262,21 @@ fn new_keys_are_sorted_only_after_a_scan_or_on_request() {
 
         let status = collect(&cluster, 0).await;
         assert!(
-            status.levels[2].files > 0 && status.bytes_copied <= status.live_bytes,
+            status.levels[2].files > 0 && status.bytes_copied <= 2 * status.live_bytes,
             "{status:?}"
         );
 
         load(1000..3000).await;
-        let (rows, _) = conn.scan(ScanRequest::default()).await.unwrap();
-        assert_eq!(rows.len(), 3000);
-        eventually("a sorted run", SERVING_PATIENCE, || async {
-            match conn.gc_status().await.unwrap().levels[1].files {
-                0 => Err("level 1 is empty".to_string()),
+        let scan = async || assert_eq!(conn.scan(ScanRequest::default()).await.unwrap().0.len(), 3000);
+        scan().await;
+        let scanned = conn.gc_status().await.unwrap();
+        let debt = scanned.debt.unwrap();
+        assert!(debt.credit_bytes > 0 && debt.l0_bytes == 0, "{scanned:?}");
+        assert_eq!(scanned.bytes_copied, status.bytes_copied);
+        eventually("a sorted log", SERVING_PATIENCE, || async {
+            scan().await;
+            match conn.gc_status().await.unwrap().bytes_copied - status.bytes_copied {
+                0 => Err("nothing is copied".to_string()),
                 _ => Ok(()),
             }
         })
@@ -292,7 +297,7 @@ fn all_members_sort_a_store_beyond_their_memory_without_a_scan() {
         let conn = cluster.nodes[0].conn();
         // The load ends when the store has outgrown the memory.
         for batch in 0.. {
-            assert!(batch < 1000, "no background job has started");
+            assert!(batch < 1000, "no sort has started");
             for n in 0..64 {
                 conn.put_surely(&format!("{n}/{batch}"), random::value_of(n, b"", 15 << 10))
                     .await;

@@ -22,22 +22,16 @@ fn any_statistics_give_a_valid_job() {
             .map(|number| random_stat(&mut rng, number))
             .collect();
         let limits = Limits {
-            garbage_per_mille: rng.random_range(0..1100),
-            garbage_batch_per_mille: rng.random_range(0..50),
-            l0_debt_per_mille: rng.random_range(0..500),
-            l0_debt_bytes_min: rng.random_range(0..20_000),
-            unsorted_record_bytes_min: rng.random_range(0..100),
-            overlap_max: rng.random_range(0..8),
             space_amplification_max_per_mille: rng.random_range(0..3000),
             space_floor_bytes: rng.random_range(0..100_000),
-            job_per_mille: rng.random_range(0..600),
-            sorts_in_large_jobs: rng.random(),
+            requested_merge_bytes_max: *[5000, u64::MAX].get(rng.random_range(0..2usize)).unwrap(),
+            sorts: rng.random_bool(0.8),
+            is_beyond_memory: rng.random(),
+            is_requested: rng.random_bool(0.3),
             job_bytes_max: *[0, 5000, u64::MAX].get(rng.random_range(0..3usize)).unwrap(),
             segment_bytes: *[0, SEGMENT, u64::MAX].get(rng.random_range(0..3usize)).unwrap(),
-            scanned_per_mille: rng.random_range(0..1000),
             history_headroom_bytes: 0,
             available_bytes: u64::MAX,
-            unsorted_history_per_mille: 500,
         };
         let usage = Usage {
             file_bytes: stats.iter().map(|stat| stat.bytes).sum::<u64>() + rng.random_range(0..50_000),
@@ -81,8 +75,8 @@ fn random_stat(rng: &mut StdRng, number: u64) -> SegmentStat {
             rng.random_range(0..=bytes + 10)
         },
         overhead_bytes: rng.random_range(0..200),
-        mean_record_bytes: rng.random_range(0..100),
-        scanned_bytes: rng.random_range(0..=bytes),
+        record_bytes: rng.random_range(0..40 << 10),
+        credit_bytes: rng.random_range(0..=bytes),
         history_value_bytes: 0,
         keys: (level > LEVEL_LOG).then(|| KeyRange {
             first: key(one),

@@ -6,9 +6,9 @@
 
 mod check;
 mod collector;
-mod full_job;
 mod member;
 mod metrics;
+mod scan;
 mod segment;
 pub(super) mod workload;
 
@@ -34,6 +34,7 @@ const FRAME_BYTES: u64 = 48;
 #[derive(Debug, Clone, Copy)]
 struct IndexEntry {
     segment: SegmentId,
+    offset: u64,
     revision: u64,
     bytes: u64,
 }
@@ -53,6 +54,10 @@ pub(super) struct Sim {
     pub(super) limits: Limits,
     /// Highest rate at which GC copies, relative to the rate of writers.
     pub(super) gc_speed: f64,
+    /// Each sealed segment has unlimited credit, which is the worst that scans can do.
+    pub(super) has_unlimited_credit: bool,
+    /// The length of a record that the planner sees.
+    pub(super) record_bytes: u64,
     pub(super) metrics: Metrics,
     /// A lagging follower needs the log segments from this one on, so they are not purged.
     pub(super) needed_from: Option<SegmentId>,
@@ -69,8 +74,6 @@ pub(super) struct Sim {
     copy_budget: f64,
     /// The statistics have changed since the last plan.
     changed: bool,
-    /// A crash in a full job may have left overlapping segments in L2.
-    crashed: bool,
 }
 
 impl Sim {
@@ -79,6 +82,8 @@ impl Sim {
             rng: StdRng::seed_from_u64(seed),
             limits,
             gc_speed: 6.0,
+            has_unlimited_credit: false,
+            record_bytes: RECORD_BYTES,
             metrics: Metrics::default(),
             needed_from: None,
             index: BTreeMap::new(),
@@ -92,22 +97,19 @@ impl Sim {
             file_bytes: 0,
             copy_budget: 0.0,
             changed: true,
-            crashed: false,
         };
         sim.rotate_log();
         sim
     }
 
-    /// The default limits, scaled to the size of the simulated segments. All segments count as scanned.
+    /// The default limits, scaled to the size of the simulated segments.
     pub(super) fn limits() -> Limits {
         let scale = |bytes: u64| bytes / (Limits::default().segment_bytes / SEGMENT_BYTES);
         let limits = Limits::default();
         Limits {
-            l0_debt_bytes_min: scale(limits.l0_debt_bytes_min),
             space_floor_bytes: scale(limits.space_floor_bytes),
             job_bytes_max: scale(limits.job_bytes_max),
             segment_bytes: SEGMENT_BYTES,
-            scanned_per_mille: 0,
             ..limits
         }
     }
@@ -147,6 +149,7 @@ impl Sim {
         self.delete_at_once([key]);
         let segment = self.segments.get_mut(&self.active).unwrap();
         let length = value.unwrap_or(DELETE_BYTES) + FRAME_BYTES;
+        let offset = segment.bytes;
         segment.bytes += length;
         self.file_bytes += length;
         self.metrics.log_bytes += length;
@@ -157,6 +160,7 @@ impl Sim {
             self.live_bytes += bytes;
             let entry = IndexEntry {
                 segment: self.active,
+                offset,
                 revision,
                 bytes,
             };
@@ -196,21 +200,26 @@ impl Sim {
 
     pub(super) fn stats(&self) -> Vec<SegmentStat> {
         let sealed = self.segments.iter().filter(|(id, _)| **id != self.active);
-        sealed.map(|(id, segment)| Self::stat(*id, segment)).collect()
+        sealed.map(|(id, segment)| self.stat(*id, segment)).collect()
     }
 
-    fn stat(id: SegmentId, segment: &Segment) -> SegmentStat {
+    fn stat(&self, id: SegmentId, segment: &Segment) -> SegmentStat {
+        let is_sealed = id != self.active;
         SegmentStat {
             id,
             level: segment.level,
             bytes: segment.bytes,
             live_bytes: segment.live,
             overhead_bytes: if id.is_log() { 0 } else { OVERHEAD_BYTES },
-            mean_record_bytes: 0,
-            scanned_bytes: segment.scanned,
+            record_bytes: self.record_bytes,
+            credit_bytes: if self.has_unlimited_credit && is_sealed {
+                u64::MAX
+            } else {
+                segment.credit
+            },
             history_value_bytes: 0,
             keys: (!id.is_log()).then(|| segment.keys()),
-            eligible: !segment.pinned && segment.obsolete_after.is_none(),
+            eligible: is_sealed && !segment.pinned && segment.obsolete_after.is_none(),
         }
     }
 

@@ -19,7 +19,6 @@ const SEGMENTS: u64 = 64;
 /// Returns a loaded store without scans.
 fn loaded(seed: u64, segments: u64) -> Sim {
     let mut sim = Sim::new(seed, Sim::limits());
-    sim.limits.scanned_per_mille = Limits::default().scanned_per_mille;
     load(&mut sim, segments);
     sim
 }

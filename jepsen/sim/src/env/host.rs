@@ -202,7 +202,7 @@ impl Host {
         };
         config.watch_progress_interval = Duration::from_millis(rng.random_range(WATCH_PROGRESS_MILLIS));
         config.scan_chunk_bytes = 1 << scan_chunk_bits;
-        // With little memory, gc sorts in the background, and its jobs spill.
+        // With little memory, gc sorts without waiting for scans, and its jobs write several runs.
         config.memory_bytes = if rng.random_ratio(1, 3) { 1 << 10 } else { 1 << 30 };
         config.gc_memory_bytes = 1 << rng.random_range(16..25);
         config

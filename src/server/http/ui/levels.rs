@@ -9,7 +9,7 @@ use super::widgets::{RATIO_BYTES_MIN, bar, fact, number, ratio, size};
 const LEVELS: [(&str, &str); 4] = [
     ("Raft log", "in arrival order"),
     ("Sorted runs", "sorted by GC"),
-    ("Bottom run", "merged into one run"),
+    ("Bottom run", "merged from the sorted runs"),
     ("Old values", "kept for the history"),
 ];
 
@@ -34,7 +34,10 @@ pub(super) fn render(gc: &GcStatusResponse) -> Markup {
     };
     let space_amplification = html! {
         @if gc.live_bytes < RATIO_BYTES_MIN { "–" } @else { (ratio(gc.file_bytes, gc.live_bytes)) }
-        small { (size(gc.file_bytes)) " stored for " (size(gc.live_bytes)) " live" }
+        small {
+            (size(gc.file_bytes)) " stored for " (size(gc.current_bytes())) " live"
+            @if gc.history_bytes() > 0 { " and " (size(gc.history_bytes())) " of history" }
+        }
     };
     html! {
         svg.patterns aria-hidden="true" {
@@ -46,7 +49,8 @@ pub(super) fn render(gc: &GcStatusResponse) -> Markup {
         ol {
             @for (level, (name, content)) in gc.levels.iter().zip(LEVELS) {
                 @let parts = [
-                    ("live", level.live_bytes),
+                    ("live", level.current_bytes()),
+                    ("history", level.history_bytes),
                     ("garbage", level.garbage_bytes),
                     ("active", active(level)),
                     ("incoming", incoming(level)),
@@ -91,9 +95,35 @@ pub(super) fn render(gc: &GcStatusResponse) -> Markup {
 
 #[cfg(test)]
 mod tests {
-    use nezha_api::v1::GcJob;
+    use nezha_api::v1::{GcJob, HistoryStatus};
 
     use super::*;
+
+    /// Regression: the page called the history live, and kvctl did not.
+    #[test]
+    fn the_history_is_not_called_live() {
+        let gc = GcStatusResponse {
+            levels: vec![GcLevel {
+                live_bytes: 400 << 20,
+                history_bytes: 250 << 20,
+                ..GcLevel::default()
+            }],
+            live_bytes: 400 << 20,
+            history: Some(HistoryStatus {
+                value_bytes: 250 << 20,
+                ..HistoryStatus::default()
+            }),
+            ..GcStatusResponse::default()
+        };
+        let page = render(&gc).into_string().replace('\u{a0}', " ");
+        for text in [
+            "150 MiB</b> live",
+            "250 MiB</b> history",
+            "150 MiB live and 250 MiB of history",
+        ] {
+            assert!(page.contains(text), "{text}: {page}");
+        }
+    }
 
     /// Regression: the output was drawn as the active segment, so the Raft log seemed to double.
     #[test]

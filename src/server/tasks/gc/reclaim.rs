@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use nezha_gc::plan::REQUESTED_PRICE;
 use nezha_gc::policy::{JobRequest, SEALED_GARBAGE_MIN};
 use nezha_store::StoreError;
 use nezha_support::panics::Mutex;
@@ -35,12 +36,6 @@ pub(super) struct Passes {
     next: Mutex<Option<Arc<SetOnce<Outcome>>>>,
     /// Highest revision at which a caller has compacted.
     compacted: AtomicU64,
-}
-
-impl Passes {
-    pub(super) fn is_running(&self) -> bool {
-        self.running.try_lock().is_err()
-    }
 }
 
 impl GcWorker {
@@ -114,14 +109,13 @@ impl GcWorker {
 
     /// Makes the log segments with garbage eligible: seals the active one, and waits for the other members.
     async fn release_log(self: &Arc<Self>) {
-        let per_mille = u64::from(self.settings.limits.garbage_only().garbage_per_mille);
         let newest_with_garbage = |sealed: bool, bytes_min: u64| {
             let live = self.store.reader().index().live_bytes();
             self.store.log().segments().into_iter().rfind(|segment| {
-                let garbage = segment
-                    .bytes
-                    .saturating_sub(live.get(&segment.id).copied().unwrap_or(0));
-                segment.sealed == sealed && garbage >= bytes_min.max(segment.bytes * per_mille / 1000)
+                let live_bytes = live.get(&segment.id).copied().unwrap_or(0);
+                let garbage = segment.bytes.saturating_sub(live_bytes);
+                let is_paid = live_bytes as f64 <= REQUESTED_PRICE * garbage as f64;
+                segment.sealed == sealed && garbage >= bytes_min && is_paid
             })
         };
         if newest_with_garbage(false, SEALED_GARBAGE_MIN).is_some() && !self.write_controller.disk().full {

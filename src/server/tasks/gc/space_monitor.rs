@@ -192,15 +192,16 @@ impl GcWorker {
         if stats.obsolete_bytes > 0 {
             self.has_obsolete_files.notify_one();
         }
+        let index_space = self.store.reader().index().space();
         let mut worker = self.state();
-        let is_repair_due = worker.repairs.values().any(|at| at.into_std() <= now);
         let state = State {
             now,
             segments: stats.segments,
             usage: stats.usage,
             active: stats.active,
             obsolete_bytes: stats.obsolete_bytes,
-            pinned_index_bytes: self.store.reader().index().space().pinned_bytes,
+            index_bytes: index_space.table_bytes,
+            pinned_index_bytes: index_space.pinned_bytes,
             data_bytes: applied.live_bytes,
             written_bytes: self.store.disk_usage().disk_budget().log_bytes(),
             waiting_gets: self.store.reader().super_version().waiting_gets(),
@@ -218,7 +219,6 @@ impl GcWorker {
             worker: Worker {
                 is_paused: worker.paused,
                 has_failed: worker.has_failed,
-                has_waiting_work: worker.is_requested() || self.passes.is_running() || is_repair_due,
                 request,
                 running: worker.running.as_ref().map(JobProgress::report),
                 finished: std::mem::take(&mut worker.finished),

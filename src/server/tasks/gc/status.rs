@@ -13,7 +13,11 @@ impl GcWorker {
     /// segments.
     pub(crate) fn status(&self) -> Result<GcStatusResponse, StoreError> {
         let decisions = self.decisions();
-        let is_log_for_snapshot = matches!(decisions.purge_point.holder, Some(LogHolder::Snapshot(_)));
+        let log_holder = match decisions.purge_point.holder {
+            Some(LogHolder::Snapshot(_)) => "snapshot",
+            Some(LogHolder::Backup) => "backup",
+            _ => "log",
+        };
         let StoreStats {
             segments: stats,
             usage,
@@ -43,6 +47,7 @@ impl GcWorker {
             level.files += 1;
             level.bytes += stat.bytes;
             level.live_bytes += stat.live_bytes;
+            level.history_bytes += stat.history_value_bytes;
             level.garbage_bytes += stat.garbage_bytes();
         }
         let pin = |stat: &SegmentStat| GcPin {
@@ -53,8 +58,7 @@ impl GcWorker {
                 Some(PinnedBy::Reader) => "read",
                 None if stat.eligible => "read",
                 None if corrupt.contains(&stat.id) => "corruption",
-                None if stat.id.is_log() && is_log_for_snapshot => "snapshot",
-                None if stat.id.is_log() => "log",
+                None if stat.id.is_log() => log_holder,
                 None => "read",
             }
             .to_owned(),
@@ -62,14 +66,7 @@ impl GcWorker {
         let is_pinned =
             |stat: &&SegmentStat| !stat.eligible || decisions.waits_for_reader && stat.garbage_bytes() > 0;
         let pins = stats.iter().filter(is_pinned).map(pin).collect();
-        let settings = &self.settings;
-        let for_scans = settings.limits.for_scans(usage, decisions.mean_write_rate());
-        let mut worst_debt = debt(&stats, usage, &for_scans);
-        if settings.is_automatic
-            && let Some(for_background) = settings.limits.for_background(usage, settings.memory_bytes)
-        {
-            worst_debt = worst_debt.worst(debt(&stats, usage, &for_background));
-        }
+        let debt = debt(&stats, active.as_ref(), usage, &decisions.limits);
         let index_bytes = self.store.disk_usage().index_bytes()?;
         let state = self.state();
         let job = state
@@ -97,10 +94,13 @@ impl GcWorker {
             run_error: state.run_error.clone().unwrap_or_default(),
             space: Some(self.space_status(&decisions)),
             debt: Some(GcDebt {
-                l0_bytes: worst_debt.l0_bytes,
-                l0_bytes_max: worst_debt.l0_bytes_max,
-                overlap: worst_debt.overlap,
-                overlap_max: worst_debt.overlap_max,
+                l0_bytes: debt.paid_bytes,
+                l0_bytes_max: 0,
+                overlap: debt.overlap,
+                overlap_max: debt.overlap_max,
+                unpaid_bytes: debt.unpaid_bytes,
+                credit_bytes: debt.credit_bytes,
+                garbage_percent: debt.garbage_percent,
             }),
         })
     }

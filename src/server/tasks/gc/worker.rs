@@ -9,9 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nezha_gc::plan::{GcJob, GcReason};
-use nezha_gc::policy::{
-    ClusterDisks, Decisions, JobReport, JobRequest, ManualRun, SEALED_GARBAGE_MIN, Settings,
-};
+use nezha_gc::policy::{ClusterDisks, Decisions, JobReport, JobRequest, ManualRun, Settings};
 use nezha_raft::{AdminError, RaftHandle};
 use nezha_store::gc::{GcStep, RewriteStats, rewrite};
 use nezha_store::{Store, StoreError};
@@ -242,12 +240,17 @@ impl GcWorker {
         if self.state().paused {
             return Ok(false);
         }
-        if self.decisions().seals_log && !self.write_controller.disk().full {
-            let _ = tokio::time::timeout(ROTATION_TIMEOUT, self.seal_log(SEALED_GARBAGE_MIN)).await;
+        if let Some(bytes) = self.decisions().seals_log
+            && !self.write_controller.disk().full
+        {
+            let _ = tokio::time::timeout(ROTATION_TIMEOUT, self.seal_log(bytes)).await;
         }
         self.start_requested_run().await;
         let has_requested_job = self.continue_requested_run().await?;
         let next = self.decide(Some(JobRequest::Automatic)).await?;
+        if self.samples_inputs(&next).await? {
+            return Ok(true);
+        }
         let has_automatic_job = self.run_if_job(next).await?;
         let mut state = self.state();
         state.has_failed = false;
@@ -255,6 +258,20 @@ impl GcWorker {
             state.last_error = None;
         }
         Ok(has_requested_job || has_automatic_job)
+    }
+
+    /// Looks at the inputs of a sort before it starts. Returns true if some may have turned out to hold large
+    /// values, so that the job must be planned again.
+    async fn samples_inputs(&self, next: &Next) -> Result<bool, JobError> {
+        let Next::Job(PlannedJob { job, .. }) = next else {
+            return Ok(false);
+        };
+        if !matches!(job.reason, GcReason::L0Debt | GcReason::Overlap) {
+            return Ok(false);
+        }
+        let (store, inputs) = (self.store.clone(), job.inputs.clone());
+        let sample = move || store.sample_records(&inputs);
+        Ok(self.store.executor().spawn_blocking(sample).await?)
     }
 
     async fn start_requested_run(self: &Arc<Self>) {

@@ -4,7 +4,7 @@
 //! | Writer | Its share |
 //! |---|---|
 //! | Log entries, with the index rows that they cause | [`DiskBudget::try_admit`], [`DiskBudget::admit_append`] |
-//! | GC jobs with their spill files, repairs, snapshots, index ingestions | [`DiskBudget::reserve`] |
+//! | GC jobs, repairs, snapshots, index ingestions | [`DiskBudget::reserve`] |
 //! | Index flushes and compactions | [`DiskBudget::file_sizes`] bounds them, and all others leave their space |
 //! | Preallocated blocks and zeros ahead of the log | a fraction of a segment, from the reserve's margin |
 //!

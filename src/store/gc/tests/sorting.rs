@@ -14,37 +14,39 @@ fn with_memory(gc_memory_bytes: u64, seed: u64) -> Fixture {
     fill(Fixture::open_with(Arc::new(fs), engine, options).unwrap(), seed)
 }
 
-/// Runs `job`, checks its result, and returns whether it has spilled.
-fn run_checked(node: &Fixture, job: &GcJob) -> bool {
-    let dir = node.store.reader().super_version().values().dir().to_path_buf();
-    let has_spill_files = || {
-        let names = node.store.data().fs().list(&dir).unwrap();
-        names
-            .iter()
-            .any(|name| name.to_string_lossy().starts_with("spill"))
-    };
-    let mut has_spilled = false;
+/// Runs `job`, and checks its result.
+fn run_checked(node: &Fixture, job: &GcJob) {
     let number = node.store.reader().super_version().number;
-    let mut on_step = |_| {
-        has_spilled |= has_spill_files();
-        ControlFlow::Continue(())
-    };
+    let mut on_step = |_| ControlFlow::Continue(());
     let done = rewrite(&node.store, job, number, &mut on_step).unwrap();
     assert!(
         done.finished && !done.has_scanned_index && done.overtaken == 0,
         "{done:?}"
     );
-    assert!(!has_spill_files());
     assert_eq!(verified_rows(node), node.expected());
     node.store.delete_obsolete_files().unwrap();
-    has_spilled
 }
 
-fn is_one_run(node: &Fixture) -> bool {
+/// Returns the largest number of value segments that cover one key.
+fn overlap(node: &Fixture) -> usize {
     let stats = node.store.segment_stats(u64::MAX).unwrap().segments;
-    let mut ranges = Vec::from_iter(stats.into_iter().filter_map(|stat| stat.keys));
-    ranges.sort_by_key(|keys| keys.first.clone());
-    ranges.is_sorted_by(|a, b| a.last < b.first)
+    let ranges = Vec::from_iter(stats.into_iter().filter_map(|stat| stat.keys));
+    let covering = |key| {
+        ranges
+            .iter()
+            .filter(|keys| (&keys.first..=&keys.last).contains(&key))
+            .count()
+    };
+    ranges.iter().map(|keys| covering(&keys.first)).max().unwrap_or(0)
+}
+
+/// Merges all sealed segments until they form one run. Each pass must at least halve the runs.
+fn merge_all(node: &Fixture) {
+    run_checked(node, &job(inputs(node), 2));
+    while let runs @ 2.. = overlap(node) {
+        run_checked(node, &job(inputs(node), 2));
+        assert!(overlap(node) <= runs.div_ceil(2));
+    }
 }
 
 #[test]
@@ -53,31 +55,22 @@ fn any_memory_sorts_the_store() {
         let mut rng = StdRng::seed_from_u64(seed);
         let node = with_memory(1 << rng.random_range(10..20), seed);
         let some = inputs(&node).into_iter().filter(|_| rng.random());
-        assert!(
-            !run_checked(&node, &job(some.collect(), 1)),
-            "a job for garbage has spilled"
-        );
-        run_checked(&node, &job(inputs(&node), 2));
-        assert!(is_one_run(&node), "seed {seed}");
+        run_checked(&node, &job(some.collect(), 1));
+        merge_all(&node);
     }
 }
 
 #[test]
-fn a_sort_above_the_memory_spills_and_writes_one_run() {
-    // The first job spills all records. The second job expects much garbage, and spills only live records.
-    for input_bytes in [0, u64::MAX] {
-        let node = with_memory(2 << 10, 1);
-        let job = GcJob {
-            reason: GcReason::L0Debt,
-            input_bytes,
-            ..job(inputs(&node), 1)
-        };
-        assert!(run_checked(&node, &job));
-        assert!(is_one_run(&node));
-    }
+fn a_full_buffer_becomes_a_run() {
+    let [small, large] = [2 << 10, 1 << 20].map(|memory_bytes| {
+        let node = with_memory(memory_bytes, 1);
+        run_checked(&node, &job(inputs(&node), 1));
+        overlap(&node)
+    });
+    assert!(small > 1 && large == 1, "{small}, {large}");
 }
 
-/// Regression: a merge of too many runs spilled their garbage, for which the planner reserves no space.
+/// The planner reserves no space for the garbage of the inputs.
 #[test]
 fn a_merge_of_many_runs_needs_no_space_for_garbage() {
     let options = StoreOptions {
@@ -99,13 +92,8 @@ fn a_merge_of_many_runs_needs_no_space_for_garbage() {
     }
     node.put(b"b", b"short");
     node.apply();
-    let job = GcJob {
-        input_bytes: 4 * 60_000,
-        ..job(inputs(&node), 2)
-    };
     fs.fill(50_000);
-    run_checked(&node, &job);
-    assert!(is_one_run(&node));
+    merge_all(&node);
 }
 
 #[test]

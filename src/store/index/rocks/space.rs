@@ -89,6 +89,7 @@ impl RocksIndex {
         let large_files_bytes = 2 * self.space.largest_file_bytes.load(Ordering::Relaxed);
 
         IndexSpace {
+            table_bytes,
             step_bytes: flush_bytes + compaction_bytes,
             extra_bytes: large_files_bytes
                 .min(table_bytes)

@@ -49,7 +49,7 @@ impl ValueReader {
                 }
             }
         }
-        self.count_scanned(rows.len(), &plan.reads);
+        self.earn_credit(&plan.reads);
         Some(values)
     }
 }

@@ -28,6 +28,8 @@ pub(super) struct CoalescedRead {
     pub(super) slots: Range<usize>,
     /// Whether it uses the kernel's readahead.
     pub(super) is_sequential: bool,
+    /// Whether its records were found not to be in memory.
+    pub(super) is_from_disk: bool,
 }
 
 /// Returns the segment and byte range of the record of `key`; `None` if the value is inline.
@@ -59,6 +61,7 @@ impl ReadPlan {
                     span,
                     slots: slot..slot + 1,
                     is_sequential: false,
+                    is_from_disk: false,
                 });
             }
         }

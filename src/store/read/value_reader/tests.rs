@@ -5,6 +5,7 @@
 
 mod callers;
 mod counting_fs;
+mod credit;
 mod prefetch;
 mod resources;
 mod short_scans;

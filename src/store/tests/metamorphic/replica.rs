@@ -366,13 +366,11 @@ impl<'a> Replica<'a> {
         self.events.count(match job.reason {
             _ if self.profile.gc == Gc::Random => "job at random",
             GcReason::Empty => "job: no live bytes",
-            GcReason::SpaceBound => "job: space bound",
             GcReason::Garbage => "job: garbage",
             GcReason::L0Debt => "job: L0 debt",
             GcReason::SmallFiles => "job: small files",
             GcReason::Overlap => "job: overlap",
             GcReason::Repair => "job: repair",
-            GcReason::Full | GcReason::Background => unreachable!("`plan` does not return it"),
         });
         let store = Arc::clone(&self.node.store);
         let done = rewrite(&store, &job, found.store, &mut |_| self.on_step())?;
@@ -405,22 +403,12 @@ impl<'a> Replica<'a> {
 
     fn limits(&mut self) -> Limits {
         let limits = Limits {
-            garbage_per_mille: self.rng.random_range(50..700),
-            garbage_batch_per_mille: self.rng.random_range(0..30),
-            l0_debt_per_mille: self.rng.random_range(0..500),
-            l0_debt_bytes_min: self.rng.random_range(0..16 << 10),
-            unsorted_record_bytes_min: self.rng.random_range(0..4 << 10),
-            unsorted_history_per_mille: self.rng.random_range(0..=1000),
-            scanned_per_mille: 0,
-            history_headroom_bytes: 0,
-            available_bytes: u64::MAX,
-            overlap_max: self.rng.random_range(1..4),
+            is_beyond_memory: self.rng.random(),
             space_amplification_max_per_mille: self.rng.random_range(1100..3000),
             space_floor_bytes: 8 * self.profile.log_segment_bytes,
-            job_per_mille: self.rng.random_range(20..=500),
-            sorts_in_large_jobs: false,
             job_bytes_max: self.rng.random_range(4 << 10..128 << 10),
             segment_bytes: self.profile.value_segment_bytes,
+            ..Limits::default()
         };
         match self.rng.random_range(0..4) {
             0 => limits.manual(),

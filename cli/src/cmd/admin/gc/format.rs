@@ -1,4 +1,4 @@
-use nezha_api::v1::{GcJob, GcSpace, GcStatusResponse, HistoryStatus};
+use nezha_api::v1::{GcDebt, GcJob, GcSpace, GcStatusResponse, HistoryStatus};
 use nezha_support::time::format_time;
 
 use crate::output::format_bytes;
@@ -14,37 +14,45 @@ pub fn summary(status: &GcStatusResponse) -> Vec<String> {
 
 /// Formats the limits and counters of a member, with one line for each.
 pub fn details(status: &GcStatusResponse) -> Vec<String> {
-    let mut parts = Vec::new();
-    parts.push(match space_amplification(status) {
-        Some(ratio) => format!(
-            "space amplification {ratio:.2} ({} for {} live)",
-            format_bytes(status.file_bytes),
-            format_bytes(status.live_bytes)
-        ),
-        None => format!("{} on disk, no live data", format_bytes(status.file_bytes)),
-    });
-    if let Some(history) = status.history.filter(|history| history.bytes_max > 0) {
-        parts.push(format!(
-            "{} of the history in log and value files",
-            format_bytes(history.value_bytes)
-        ));
+    let stored = format_bytes(status.file_bytes);
+    let mut needed = format!("{} live", format_bytes(status.current_bytes()));
+    if status.history_bytes() > 0 {
+        needed += &format!(" and {} of history", format_bytes(status.history_bytes()));
     }
+    let mut parts = vec![match space_amplification(status) {
+        Some(ratio) => format!("space amplification {ratio:.2} ({stored} for {needed})"),
+        None => format!("{stored} on disk, no live data"),
+    }];
     parts.extend(status.space.as_ref().and_then(space));
-    if let Some(debt) = &status.debt {
-        parts.push(format!(
-            "unsorted: {} of log (limit {}), {} with the same keys (limit {})",
-            format_bytes(debt.l0_bytes),
-            format_bytes(debt.l0_bytes_max),
-            count(debt.overlap, "file"),
-            debt.overlap_max
-        ));
-    }
+    // A member of version 0.5 reports no price.
+    let priced = status
+        .debt
+        .filter(|debt| status.automatic && debt.garbage_percent > 0);
+    parts.extend(priced.iter().flat_map(debt));
     parts.push(counters(
         status.jobs_finished,
         status.bytes_copied,
         status.files_deleted,
     ));
     parts
+}
+
+/// Formats what GC waits for before it copies.
+fn debt(debt: &GcDebt) -> [String; 3] {
+    [
+        format!("collects files that are {}% garbage", debt.garbage_percent),
+        format!(
+            "{} of log is due for sorting; scans have earned {} towards another {}",
+            format_bytes(debt.l0_bytes),
+            format_bytes(debt.credit_bytes),
+            format_bytes(debt.unpaid_bytes)
+        ),
+        format!(
+            "scans have paid for merging {} with the same keys; a merge needs more than {}",
+            count(debt.overlap, "file"),
+            debt.overlap_max
+        ),
+    ]
 }
 
 fn history(history: &HistoryStatus) -> String {

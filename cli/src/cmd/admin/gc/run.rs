@@ -23,8 +23,7 @@ Examples:
 
 Left alone, GC copies values only where that pays. This command makes it collect the garbage and sort the
 live values right away, which can mean rewriting all of them even if there is no garbage. Scans get faster,
-at the cost of write amplification. If the disk has enough space, GC sorts everything in one pass, and
-stores the values twice until it finishes.
+at the cost of write amplification. A small store is copied once, and a large one in several passes.
 
 The run covers only the segments that exist when you start it, so it finishes even while clients write.
 It leaves out files that a reader, a lagging member or a backup still needs, and --wait reports their size.

@@ -30,33 +30,34 @@ Columns:
   HISTORY  the old values that they keep for the history
   GARBAGE  the space that GC could free
   PINNED   files that GC may not delete yet, because they are needed by a long reader (read), by an
-           outgoing snapshot (snapshot), or by Raft or a lagging follower (log), or because they contain
-           a corrupt live value (corruption, see `kvctl status`)
+           outgoing snapshot (snapshot), by Raft or a lagging follower (log), or by a continuous backup,
+           even for an hour after it has stopped (backup), or because they contain a corrupt live value
+           (corruption, see `kvctl status`)
   INDEX    the index, which stores the keys and small values
 
---details splits DATA by level, and counts the history as LIVE. New writes go to the active log segment.
-Level 0 holds the sealed log segments, level 1 sorted runs, level 2 the bottom run, and level 3 old values
-that GC has copied. A row marked incoming shows what the running job has yet to write to that level.
-Unsorted is the part of the log that GC will sort, because scans have read it or because the store has
-outgrown its memory. Space is normal, urgent (GC takes priority over clients), or delayed (the leader slows
-puts to GC's pace).
+--details splits DATA by level. New writes go to the active log segment. Level 0 holds the sealed log
+segments, level 1 sorted runs, level 2 merged runs, and level 3 old values that GC has copied. A row marked
+incoming shows what the running job has yet to write to that level. The notes say why GC copies or waits: it
+copies a file once its garbage, and the credit that scans have earned for sorting it, pay for that. Space is
+normal, urgent (GC takes priority over clients), or delayed (the leader slows puts to GC's pace).
 
 Exits with 0 if all endpoints responded, otherwise with 3, 4 or 5 for the first error.
 JSON keys of a member: endpoint, error, name, automatic, paused, requested, levels (level, files,
-bytes, live_bytes, garbage_bytes), file_bytes, live_bytes (including the history), index_bytes,
+bytes, live_bytes, history_bytes, garbage_bytes), file_bytes, live_bytes, index_bytes,
 active_bytes, space_amplification, job (null, or reason, input_bytes, read_bytes,
 inputs, output_level, copy_bytes, copied_bytes, elapsed_ms, bytes_per_second), pins (file, bytes,
 reason), jobs_finished, bytes_copied, files_deleted, last_error, run_error, cluster_id, node_id,
 leader_id, term, revision, space (state, limit_bytes, pinned_garbage_bytes, disk_free_bytes,
 disk_reserve_bytes, disk_low, writes_delayed, writes_rejected), debt (l0_bytes, l0_bytes_max, overlap,
-overlap_max), history (null while it is off, or oldest_revision, start, bytes, bytes_max, value_bytes);
-only the first two if it does not respond.
+overlap_max, unpaid_bytes, credit_bytes, garbage_percent), history (null while it is off, or
+oldest_revision, start, bytes, bytes_max, value_bytes); only the first two if it does not respond.
+Unlike LIVE, live_bytes includes the history.
 jsonl prints one member per line.";
 
 const MEMBER_HEADER: [&str; 8] = [
     "NODE", "GC", "DATA", "LIVE", "HISTORY", "GARBAGE", "PINNED", "INDEX",
 ];
-const LEVEL_HEADER: [&str; 6] = ["NODE", "LEVEL", "FILES", "BYTES", "LIVE", "GARBAGE"];
+const LEVEL_HEADER: [&str; 7] = ["NODE", "LEVEL", "FILES", "BYTES", "LIVE", "HISTORY", "GARBAGE"];
 const PIN_HEADER: [&str; 4] = ["NODE", "PINNED FILE", "BYTES", "REASON"];
 
 /// The table lists at most this many pinned files; JSON lists them all.
@@ -156,13 +157,12 @@ fn member_row(status: &GcStatusResponse) -> Vec<String> {
         let reasons = BTreeSet::from_iter(status.pins.iter().map(|pin| pin.reason.as_str()));
         format!("{bytes} ({})", Vec::from_iter(reasons).join(", "))
     };
-    let history_bytes = status.history.map_or(0, |history| history.value_bytes);
     vec![
         status.name.clone(),
         format::activity(status).into(),
         format_bytes(status.file_bytes),
-        format_bytes(status.live_bytes.saturating_sub(history_bytes)),
-        format_bytes(history_bytes),
+        format_bytes(status.current_bytes()),
+        format_bytes(status.history_bytes()),
         format_bytes(status.levels.iter().map(|level| level.garbage_bytes).sum()),
         pinned,
         format_bytes(status.index_bytes),
@@ -176,13 +176,14 @@ fn level_rows(status: &GcStatusResponse) -> Vec<Vec<String>> {
             level.level.to_string(),
             level.files.to_string(),
             format_bytes(level.bytes),
-            format_bytes(level.live_bytes),
+            format_bytes(level.current_bytes()),
+            format_bytes(level.history_bytes),
             format_bytes(level.garbage_bytes),
         ]
     };
     let unfinished = |name: &str, bytes: u64| {
         let bytes = format_bytes(bytes);
-        Vec::from([&status.name, name, "-", &bytes, "-", "-"].map(str::to_owned))
+        Vec::from([&status.name, name, "-", &bytes, "-", "-", "-"].map(str::to_owned))
     };
     let mut rows = vec![unfinished("active", status.active_bytes())];
     for level in &status.levels {

@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use nezha_vlog::SegmentId;
 
-use super::{Segment, Sim};
-use crate::plan::segment_stat::from_per_mille;
+use super::Sim;
 use crate::plan::{GcJob, GcReason, LEVEL_BOTTOM, LEVEL_RUNS, Limits, SegmentStat, Usage, pressure};
 
 /// Checks that a job keeps the guarantees of [`crate::plan::plan`].
@@ -32,7 +31,15 @@ pub(in crate::plan) fn check_job(job: &GcJob, stats: &[SegmentStat], usage: Usag
     let helps = job.freed_bytes > 0 || inputs.len() > 1 || from_log;
     assert!(helps, "neither frees, merges nor sorts: {job:?}");
     assert_eq!(job.key_ranges.is_none(), from_log);
-    assert_eq!(job.output_level, LEVEL_RUNS);
+    let levels = || inputs.iter().map(|id| by_id[id].level);
+    assert!((LEVEL_RUNS..=LEVEL_BOTTOM).contains(&job.output_level));
+    assert!(
+        levels().all(|level| level <= job.output_level),
+        "moves up: {job:?}"
+    );
+    if matches!(job.reason, GcReason::L0Debt | GcReason::Overlap) && !limits.is_requested {
+        assert!(levels().all(|level| level < job.output_level), "stays: {job:?}");
+    }
     // No output spans a segment between two inputs, so rewriting never increases the overlap.
     for pair in job.key_ranges.as_deref().unwrap_or_default().windows(2) {
         let live = stats.iter().filter(|stat| stat.live_bytes > 0);
@@ -42,13 +49,12 @@ pub(in crate::plan) fn check_job(job: &GcJob, stats: &[SegmentStat], usage: Usag
         assert!(between.is_none() || is_split, "{job:?} spans {between:?}");
     }
     let allowed = pressure(stats, usage, limits).limit_bytes - usage.live_bytes;
-    let job_per_mille = match job.reason {
-        GcReason::L0Debt | GcReason::Overlap | GcReason::Background => 500,
-        _ => limits.job_per_mille,
+    let wanted = if limits.is_requested && job.reason == GcReason::Overlap {
+        limits.requested_merge_bytes_max
+    } else {
+        limits.job_bytes_max.min(allowed / 8)
     };
-    let most = from_per_mille(allowed, u64::from(job_per_mille))
-        .min(limits.job_bytes_max)
-        .max(limits.segment_bytes.saturating_mul(4));
+    let most = wanted.max(limits.segment_bytes.saturating_mul(4));
     // The smallest job collects one segment, or merges two.
     let largest = inputs.iter().map(|id| by_id[id].live_bytes).max().unwrap_or(0);
     assert!(
@@ -59,23 +65,13 @@ pub(in crate::plan) fn check_job(job: &GcJob, stats: &[SegmentStat], usage: Usag
 }
 
 impl Sim {
-    pub(super) fn assert_bottom_is_partitioned(&self) {
-        let bottom = self
-            .segments
-            .values()
-            .filter(|s| s.level == LEVEL_BOTTOM && s.live > 0);
-        let mut ranges: Vec<(u64, u64)> = bottom.map(Segment::first_and_last).collect();
-        ranges.sort_unstable();
-        let is_partitioned = ranges.windows(2).all(|pair| pair[0].1 < pair[1].0);
-        assert!(self.crashed || is_partitioned, "L2 overlaps: {ranges:?}");
-    }
-
     /// Checks that index, segments and totals agree.
     pub(in crate::plan) fn assert_consistent(&self) {
         let live: u64 = self.index.values().map(|entry| entry.bytes).sum();
         assert_eq!(live, self.live_bytes);
         for (id, segment) in &self.segments {
-            let live: u64 = self.live_records(*id).map(|record| record.bytes).sum();
+            let records = segment.records.iter().filter(|record| self.is_live(*id, record));
+            let live: u64 = records.map(|record| record.bytes).sum();
             assert_eq!(live, segment.live, "{id}");
         }
         let files: u64 = self.segments.values().map(|segment| segment.bytes).sum();

@@ -5,8 +5,11 @@ use rand::RngExt;
 
 use super::segment::{Record, RunningJob};
 use super::{RECORD_BYTES, SEGMENT_BYTES, Sim, check_job};
-use crate::plan::GcJob;
+use crate::plan::{GcJob, GcReason};
 use crate::policy::JobRequest;
+
+/// Length of the log's records that the memory of a job holds, and so makes one run.
+const RUN_BYTES: u64 = SEGMENT_BYTES * 5 / 2;
 
 impl Sim {
     /// Returns the next job. Those of a requested run alternate with automatic ones.
@@ -27,9 +30,8 @@ impl Sim {
     }
 
     fn automatic_job(&mut self) -> Option<GcJob> {
-        let limits = self.limits_with_history();
         let job = self.decide(Some(JobRequest::Automatic))?;
-        check_job(&job, &self.stats(), self.usage(), &limits);
+        check_job(&job, &self.stats(), self.usage(), &self.member.decisions.limits);
         Some(job)
     }
 
@@ -60,6 +62,9 @@ impl Sim {
                 if live.is_some_and(|entry| entry.revision == record.revision) {
                     self.copy_budget -= record.bytes as f64;
                     self.metrics.copied_bytes += record.bytes;
+                    if running.job.reason == GcReason::SmallFiles {
+                        self.metrics.small_file_bytes += record.bytes;
+                    }
                     running.append(record);
                 }
             }
@@ -70,32 +75,38 @@ impl Sim {
         let log_inputs = job.inputs.iter().filter(|id| id.is_log());
         self.member.purged = log_inputs.map(|id| id.get()).fold(self.member.purged, u64::max);
         *self.metrics.jobs.entry(job.reason).or_default() += 1;
-        let mut rest = Vec::new();
+        let mut runs = vec![Vec::new()];
+        let mut buffered_bytes = 0;
         for id in &job.inputs {
-            rest.extend(self.live_records(*id));
+            for record in &self.segments[id].records {
+                if id.is_log() && buffered_bytes >= RUN_BYTES {
+                    runs.push(Vec::new());
+                    buffered_bytes = 0;
+                }
+                buffered_bytes += record.bytes;
+                runs.last_mut()
+                    .unwrap()
+                    .extend(self.is_live(*id, record).then_some(*record));
+            }
         }
-        rest.sort_by_key(|record| std::cmp::Reverse(record.key));
+        runs.iter_mut()
+            .for_each(|run| run.sort_by_key(|record| record.key));
+        let rest = Vec::from_iter(runs.into_iter().flatten().rev());
         let total: u64 = rest.iter().map(|record| record.bytes).sum();
         assert_eq!(total, job.copy_bytes, "{job:?}");
         let reserved = job.copy_bytes;
         self.file_bytes += reserved;
-        let split_keys = job.split_keys.iter().rev().cloned().collect();
         self.running = Some(RunningJob {
             job,
             rest,
             outputs: Vec::new(),
             reserved,
-            split_keys,
         });
     }
 
-    pub(super) fn live_records(&self, id: SegmentId) -> impl Iterator<Item = Record> + '_ {
-        let live = move |record: &&Record| {
-            self.index
-                .get(&record.key)
-                .is_some_and(|entry| entry.segment == id && entry.revision == record.revision)
-        };
-        self.segments[&id].records.iter().filter(live).copied()
+    pub(super) fn is_live(&self, id: SegmentId, record: &Record) -> bool {
+        let entry = self.index.get(&record.key);
+        entry.is_some_and(|entry| entry.segment == id && entry.revision == record.revision)
     }
 
     fn finish(&mut self) {
@@ -114,7 +125,6 @@ impl Sim {
             assert_eq!(self.segments[&id].live, 0, "{id} is an input");
             self.segments.get_mut(&id).unwrap().obsolete_after = Some(self.member.last_reader);
         }
-        self.assert_bottom_is_partitioned();
     }
 
     /// Simulates a crash during the running job: some outputs exist, and some of their records are relocated.
@@ -122,7 +132,6 @@ impl Sim {
         if let Some(running) = self.running.take() {
             let relocated = self.rng.random_range(0..=1000);
             self.install(running, relocated);
-            self.crashed = true;
         }
     }
 
@@ -135,6 +144,7 @@ impl Sim {
             self.value_segments += 1;
             let id = SegmentId::value_segment(self.value_segments);
             self.file_bytes += output.bytes;
+            let mut offset = 0;
             for record in &output.records {
                 let entry = self.index.get_mut(&record.key);
                 let entry = entry.filter(|entry| entry.revision == record.revision && rest > 0);
@@ -142,8 +152,10 @@ impl Sim {
                 if let Some(entry) = entry {
                     self.segments.get_mut(&entry.segment).unwrap().live -= record.bytes;
                     entry.segment = id;
+                    entry.offset = offset;
                     output.live += record.bytes;
                 }
+                offset += record.bytes;
             }
             self.segments.insert(id, output);
         }
@@ -165,7 +177,6 @@ impl Sim {
                 self.metrics.jobs
             );
         }
-        self.assert_bottom_is_partitioned();
         jobs(self) - before
     }
 }

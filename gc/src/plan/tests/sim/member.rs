@@ -13,6 +13,7 @@ use crate::policy::{
 
 /// Bytes per second that clients write unless they are delayed.
 const WRITE_RATE: f64 = SEGMENT_BYTES as f64;
+const INDEX_ENTRY_BYTES: u64 = 50;
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state of the simulated member. The log index of an entry is the number of its segment.
@@ -31,7 +32,7 @@ pub(in crate::plan) struct Member {
     pub(super) purged: u64,
     disk_bytes: u64,
     written_bytes: u64,
-    decisions: Decisions,
+    pub(super) decisions: Decisions,
     decide_at: Instant,
 }
 
@@ -130,18 +131,8 @@ impl Sim {
         );
     }
 
-    /// Lets a second pass, in which scans read `bytes`, spread evenly over the keys below `end`.
-    pub(in crate::plan) fn scan_for_a_second(&mut self, end: u64, bytes: u64) {
-        let range_bytes: u64 = self.index.range(..end).map(|(_, entry)| entry.bytes).sum();
-        for (_, entry) in self.index.range(..end) {
-            self.segments.get_mut(&entry.segment).unwrap().scanned += entry.bytes * bytes / range_bytes;
-        }
-        self.changed = true;
-        self.advance(Duration::from_secs(1));
-    }
-
     /// Lets time pass, in which GC works at its rate.
-    fn advance(&mut self, time: Duration) {
+    pub(super) fn advance(&mut self, time: Duration) {
         self.member.now += time;
         if self.member.now >= self.member.decide_at {
             let needed_gc = self.needs_gc();
@@ -190,8 +181,11 @@ impl Sim {
         };
         let state = self.measure(request);
         let mut decisions = decide(&settings, state, &self.member.decisions);
-        if decisions.seals_log {
+        if decisions.seals_log.is_some() {
             self.rotate_log();
+        }
+        if decisions.stops_job {
+            self.crash();
         }
         let member = &mut self.member;
         member
@@ -240,9 +234,10 @@ impl Sim {
             segments: self.stats(),
             usage: self.usage(),
             obsolete_bytes: obsolete.map(|segment| segment.bytes).sum(),
-            active: Some(Self::stat(self.active, &self.segments[&self.active])),
+            active: Some(self.stat(self.active, &self.segments[&self.active])),
             data_bytes: self.live_bytes,
             written_bytes: member.written_bytes,
+            index_bytes: self.index.len() as u64 * INDEX_ENTRY_BYTES,
             pinned_index_bytes: 0,
             waiting_gets: 0,
             needs_snapshot: false,
@@ -272,7 +267,6 @@ impl Sim {
             worker: Worker {
                 is_paused: member.is_paused,
                 has_failed: false,
-                has_waiting_work: member.run.is_some(),
                 request,
                 running: self.job_report(),
                 finished,

@@ -10,6 +10,8 @@ pub(in crate::plan) struct Metrics {
     pub(in crate::plan) logical_bytes: u64,
     pub(in crate::plan) log_bytes: u64,
     pub(in crate::plan) copied_bytes: u64,
+    /// The part of `copied_bytes` that has merged tiny files.
+    pub(in crate::plan) small_file_bytes: u64,
     /// Largest amount of garbage, per 1000 bytes that the space limit allows.
     pub(in crate::plan) allowance_max_per_mille: u64,
     /// Largest space amplification with more garbage than `space_floor_bytes`.
@@ -29,6 +31,12 @@ impl Metrics {
     /// Bytes written to log and value segments, per logical byte.
     pub(in crate::plan) fn write_amplification(&self) -> f64 {
         (self.log_bytes + self.copied_bytes) as f64 / self.logical_bytes as f64
+    }
+
+    /// Checks the rule's bound. The metrics must cover the whole life of the store.
+    pub(in crate::plan) fn assert_bounded(&self) {
+        let written_bytes = self.log_bytes + self.copied_bytes - self.small_file_bytes;
+        assert!(written_bytes <= 4 * self.log_bytes, "{}", self.summary());
     }
 
     pub(in crate::plan) fn summary(&self) -> String {

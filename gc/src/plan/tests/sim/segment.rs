@@ -23,7 +23,7 @@ pub(super) struct Segment {
     pub(super) level: u8,
     pub(super) bytes: u64,
     pub(super) live: u64,
-    pub(super) scanned: u64,
+    pub(super) credit: u64,
     pub(super) records: Vec<Record>,
     pub(super) pinned: bool,
     /// A job has replaced the segment after the reader with this id had started.
@@ -32,25 +32,20 @@ pub(super) struct Segment {
 
 pub(super) struct RunningJob {
     pub(super) job: GcJob,
-    /// Records that are not copied yet, in descending key order.
+    /// Records that are not copied yet, the next one last.
     pub(super) rest: Vec<Record>,
     pub(super) outputs: Vec<Segment>,
     /// Expected length of the outputs, counted as used from the start.
     pub(super) reserved: u64,
-    pub(super) split_keys: Vec<Bytes>,
 }
 
 impl RunningJob {
     pub(super) fn append(&mut self, record: Record) {
-        let key = key_of(record.key);
-        let mut is_full = self
-            .outputs
-            .last()
-            .is_none_or(|output| output.bytes >= SEGMENT_BYTES);
-        while self.split_keys.last().is_some_and(|split| *split <= key) {
-            self.split_keys.pop();
-            is_full = true;
-        }
+        let part = |key: u64| self.job.split_keys.partition_point(|split| *split <= key_of(key));
+        let is_full = self.outputs.last().is_none_or(|output| {
+            let (_, last) = output.first_and_last();
+            output.bytes >= SEGMENT_BYTES || record.key < last || part(record.key) != part(last)
+        });
         if is_full {
             let mut output = Segment::new(self.job.output_level);
             output.bytes = OVERHEAD_BYTES;
@@ -68,7 +63,7 @@ impl Segment {
             level,
             bytes: 0,
             live: 0,
-            scanned: 0,
+            credit: 0,
             records: Vec::new(),
             pinned: false,
             obsolete_after: None,

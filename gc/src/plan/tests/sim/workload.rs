@@ -4,7 +4,6 @@ use rand::RngExt;
 use rand::rngs::StdRng;
 
 use super::{Metrics, RECORD_BYTES, SEGMENT_BYTES, Sim};
-use crate::plan::Limits;
 
 /// Distribution of keys.
 pub(in crate::plan) enum Keys {
@@ -38,6 +37,9 @@ impl Keys {
     }
 }
 
+/// All keys are below this one.
+pub(in crate::plan) const KEYS_END: u64 = 1 << 40;
+
 /// Maps consecutive numbers to keys all over the key space.
 pub(in crate::plan) fn spread(number: u64) -> u64 {
     number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 24
@@ -62,15 +64,7 @@ pub(in crate::plan) fn overwrite(sim: &mut Sim, keys: &Keys, times: u64) {
 }
 
 /// Loads a data set and overwrites it five times. Returns the metrics of both phases.
-pub(in crate::plan) fn overwritten(
-    seed: u64,
-    limits: &Limits,
-    segments: u64,
-    zipfian: bool,
-    gc_speed: f64,
-) -> (Metrics, Metrics) {
-    let mut sim = Sim::new(seed, limits.clone());
-    sim.gc_speed = gc_speed;
+pub(in crate::plan) fn overwritten(mut sim: Sim, segments: u64, zipfian: bool) -> (Metrics, Metrics) {
     let loaded = load(&mut sim, segments);
     let keys = if zipfian {
         Keys::zipfian(keys_of(segments))

@@ -41,7 +41,7 @@ fn the_gets_of_a_transaction_are_prefetched_together_and_are_no_scan() {
             assert_eq!(values, [vec![number; 2000]]);
         }
     }
-    assert!(super_version.scanned_bytes.lock().is_empty());
+    assert_eq!(super_version.scan_credit.total_bytes(), 0);
 }
 
 #[test]

@@ -48,28 +48,28 @@ fn sorted(rows: u64, len: usize) -> Setup {
 }
 
 #[test]
+fn a_short_scan_earns_credit_only_for_scattered_values() {
+    for (Setup { node, .. }, earns) in [(scattered(1000, 4000), true), (sorted(1000, 4000), false)] {
+        assert_rows(scan(&node, 100, false), 0..100, 4000);
+        let credit = || node.store.reader().super_version().scan_credit.total_bytes();
+        let before = credit();
+        scan(&node, 100, false).try_load(MESSAGE_BYTES).unwrap().unwrap();
+        assert_eq!(credit() > before, earns);
+    }
+}
+
+#[test]
 fn a_cached_short_scan_is_loaded_with_the_reads_of_a_blocking_one_or_fewer() {
     let Setup { counts, node, .. } = sorted(300, 4000);
-    let scanned_bytes = || {
-        node.store
-            .reader()
-            .super_version()
-            .scanned_bytes
-            .lock()
-            .values()
-            .sum::<u64>()
-    };
     counts.reset(false);
     assert_rows(scan(&node, 100, false), 0..100, 4000);
     let blocking_reads = Counts::get(&counts.reads);
 
     counts.reset(false);
-    let scanned_before = scanned_bytes();
     let mut cursor = scan(&node, 100, false);
     let loaded = cursor.try_load(MESSAGE_BYTES).unwrap().unwrap();
     assert_eq!(loaded.rest, Rest::BeyondLimit);
     assert!((1..=blocking_reads).contains(&Counts::get(&counts.reads)));
-    assert_eq!((scanned_bytes() - scanned_before) / 4000, 100);
     counts.reset(true);
     assert_rows(cursor, 0..100, 4000);
     assert_eq!(Counts::get(&counts.reads), 0);
