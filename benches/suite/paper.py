@@ -56,8 +56,13 @@ FIXED = (
 BACKGROUND_LIMIT = 1800
 # While short scans settle, the nodes are checked for background work at this interval, in seconds.
 SETTLE_INTERVAL = 2
-# GC finishes a sort only when clients have not written for this many seconds, and may be idle until then.
-WRITE_PAUSE = 30
+# A cached read that sorting would save earns GC 512 bytes, and about half the rows of a scan cause one. So scans
+# have settled if GC stays idle while they read one row per this many bytes of the store.
+SETTLE_BYTES_PER_ROW = 200
+# GC never sorts values of this size or more.
+UNSORTED_SIZE = 32 << 10
+# Full scans from the disk have settled after this many without background work. 16 KiB values need more than 12.
+SETTLE_PASSES = 20
 # Disk space of a node per byte of values: the Raft log, the values, and the output of a compaction or of GC.
 # Loads of 10 GB peak at 1.4.
 SPACE_FACTOR = 2
@@ -185,22 +190,40 @@ class Suite(Stage):
     def scan_until_settled(self, cluster, size, keys, began, written_before):
         """Continues the short scans that started at `began`, until they cause no more background work.
 
-        Waiting would not do, because GC sorts a segment only after scans have read half of it, and merges its
-        outputs only after scans have read those too. So the nodes must stay idle for the length of a phase, and
-        while the scans read as many rows as there are keys. That phase starts after WRITE_PAUSE at the earliest.
+        Waiting would not do, because GC sorts a segment only after scans have paid for that. So the nodes must stay
+        idle for the length of a phase, and while the scans read enough rows to pay for all segments.
         """
         busy_until, written, idle_rows = began, written_before, 0
+        rows_min = keys * size // SETTLE_BYTES_PER_ROW if size < UNSORTED_SIZE else keys
         while True:
             now = time.monotonic()
             if self.is_working(cluster, written):
                 busy_until, idle_rows = now, 0
-            is_settled = idle_rows >= keys and now - max(busy_until, began + WRITE_PAUSE) >= self.options.seconds
+            is_settled = idle_rows >= rows_min and now - busy_until >= self.options.seconds
             if is_settled or now - began >= self.options.scan_settle_limit:
                 seconds = round(busy_until - began, 1)
                 return {"seconds": seconds, "bytes": written_since(cluster, written_before), "is_settled": is_settled}
             written = cluster.written()
             scans = self.short_scans(cluster, size, keys, SETTLE_INTERVAL, warmup=0)
             idle_rows += scans["ops"] * self.options.scan_length
+
+    def pass_until_settled(self, cluster, scan):
+        """Repeats the full `scan`, which has run once, until it causes no more background work.
+
+        Returns the sum of that work, and the number of passes up to the last one that caused any.
+        """
+        total = self.wait_for_background(cluster) | {"passes": 1}
+        passes = 1
+        while has_gc(cluster) and passes < total["passes"] + SETTLE_PASSES:
+            before = cluster.written()
+            scan()
+            passes += 1
+            seconds = self.wait_for_background(cluster)["seconds"]
+            written = written_since(cluster, before)
+            if sum(written) > MIB:
+                written = [sum(each) for each in zip(total["bytes"], written, strict=True)]
+                total = {"seconds": total["seconds"] + seconds, "bytes": written, "passes": passes}
+        return total
 
     def etcd_client(self, cluster, turn, seconds):
         """Measures gets and writes of many clients on all members, and of one client at the leader."""
@@ -223,8 +246,8 @@ class Suite(Stage):
     def full_scans(self, limit, cluster, turn, seconds):
         """Measures the full scan: from the disk with a memory limit, and then from the page cache.
 
-        Nezha's gc sorts short values because of the limit, and others after a scan. The first scan therefore has
-        a figure of its own.
+        Nezha's gc sorts short values because of the limit, and others after several scans. The first scan therefore
+        has a figure of its own.
         """
         keys = plan.keys_of(self.options, turn)
         measured = self.loaded(cluster, turn.size, keys)
@@ -252,7 +275,7 @@ class Suite(Stage):
         without_limit = cluster.join
         measured["background"]["restart"] = restart(limit.join)
         ops["scan-first"] = scan(is_cold=True)
-        measured["background"]["scan"] = self.wait_for_background(cluster)
+        measured["background"]["scan"] = self.pass_until_settled(cluster, lambda: scan(is_cold=True))
         ops["scan"] = median_scan(is_cold=True)
         restart(without_limit)
         # This scan fills the page cache, with pages that do not count for the limit.

@@ -325,8 +325,7 @@ class Parts(unittest.TestCase):
     def turn(self, mode, part, system="nezha"):
         self.cluster.store, self.cluster.options, self.cluster.written.return_value = system, [], [0]
         turn = Turn(part, system, 1024, 0)
-        with mock.patch.object(paper, "WRITE_PAUSE", 0):
-            return line(turn, **self.suite(mode, "--seconds", "0").turn(turn, 1e-9))
+        return line(turn, **self.suite(mode, "--seconds", "0").turn(turn, 1e-9))
 
     def test_the_history_is_off_only_next_to_the_baselines(self):
         for mode, expected in {"paper": ["--history=off"], "bench": []}.items():
@@ -343,7 +342,8 @@ class Parts(unittest.TestCase):
 
     def test_the_claim_for_scans_uses_the_full_scan_with_the_memory_limit(self):
         ours, theirs = (self.turn("paper", "scan", system) for system in ("nezha", "original:paper"))
-        self.assertEqual(self.limited[:4], [True, True, False, False])
+        # The first scan, twenty that let it settle, and the measured one.
+        self.assertEqual(self.limited[:24], [True] * 22 + [False] * 2)
         ours["ops"]["scan"]["rate"] = 3 * theirs["ops"]["scan"]["rate"]
         found = figures.Figures([ours, theirs])
         self.assertAlmostEqual(claims.mean_ratios(found, "scan")[1].middle, 3)
@@ -370,12 +370,24 @@ class Parts(unittest.TestCase):
         with mock.patch.object(paper.time, "monotonic", lambda: clock[0]):
             return suite.scan_until_settled(self.cluster, 1024, 1000, 0, [0]), clock[0]
 
-    def test_scans_settle_once_the_nodes_stay_idle_for_a_phase_and_a_pass_over_all_keys(self):
-        self.assertEqual(self.settle([], scans_per_interval=1000), ({"seconds": 0, "bytes": [0], "is_settled": True}, 40))
-        work = ["write", *[None] * 17, "write", "job"]
-        settled = {"seconds": 40, "bytes": [2e9], "is_settled": True}
-        self.assertEqual(self.settle(work, scans_per_interval=1000), (settled, 50))
-        self.assertEqual(self.settle(work, scans_per_interval=1), (settled, 60))
+    def test_scans_settle_once_the_nodes_stay_idle_for_a_phase_and_for_enough_rows(self):
+        self.assertEqual(self.settle([], scans_per_interval=1000), ({"seconds": 0, "bytes": [0], "is_settled": True}, 10))
+        work = ["write", *[None] * 3, "write", "job"]
+        settled = {"seconds": 12, "bytes": [2e9], "is_settled": True}
+        self.assertEqual(self.settle(work, scans_per_interval=1000), (settled, 22))
+        # 5,120 rows pay for sorting 1,000 values of 1 KiB.
+        self.assertEqual(self.settle(work, scans_per_interval=1), (settled, 116))
+
+    def test_full_scans_settle_after_twenty_passes_without_work(self):
+        self.cluster.written.return_value, passes = [0], [1]
+
+        def scan():
+            passes[0] += 1
+            if passes[0] == 9:
+                self.cluster.written.return_value = [10**9]
+
+        background = self.suite("paper").pass_until_settled(self.cluster, scan)
+        self.assertEqual((background["passes"], background["bytes"], passes), (9, [10**9], [29]))
 
     def test_scans_that_never_settle_stop_at_the_limit(self):
         background, seconds = self.settle(itertools.repeat("job"), scans_per_interval=1000)

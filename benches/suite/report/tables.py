@@ -46,7 +46,7 @@ def tables(figures):
         settling(figures),
         background(figures, "scan", "load", "Background work after the load for the full scan"),
         background(figures, "scan", "restart", "Background work with the memory limit, once the restarted node is ready"),
-        background(figures, "scan", "scan", "Background work after the first full scan"),
+        background(figures, "scan", "scan", "Background work until full scans have settled"),
         written(figures, "sizes", "Bytes written per logical byte"),
         written(figures, "scan", "Bytes written per logical byte, load for the full scan"),
         by_system(
@@ -127,7 +127,10 @@ def full_scans(figures, op):
 def background_cell(figures, part, after, system, size):
     seconds = figures.middle(part, system, size, lambda turn: turn["background"][after]["seconds"])
     written_bytes = figures.middle(part, system, size, lambda turn: max(turn["background"][after]["bytes"]))
-    return "-" if seconds is None else f"{seconds:.1f} s, {written_bytes / 1e6:,.0f} MB"
+    if seconds is None:
+        return "-"
+    passes = figures.middle(part, system, size, lambda turn: turn["background"][after].get("passes", 1))
+    return f"{seconds:.1f} s, {written_bytes / 1e6:,.0f} MB" + (f", {passes:.0f} passes" if passes > 1 else "")
 
 
 def background(figures, part, after, title):

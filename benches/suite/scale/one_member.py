@@ -31,7 +31,7 @@ class SingleStep(Step):
     def wait_for_gc(self, waits_for_sorting=True):
         """Waits until the member has run no gc job and no compaction for --settle seconds.
 
-        Without `waits_for_sorting`, the wait also ends at the first background job.
+        Without `waits_for_sorting`, the wait also ends at the first job that sorts the log.
         Returns the seconds and the CPU seconds until the last activity.
         """
         members = self.members
@@ -43,7 +43,7 @@ class SingleStep(Step):
             status, total = self.gc_status(), members.written()[0]
             if status["job"] or status["files_deleted"] != deleted or total - written > MIB:
                 active, cpu = time.monotonic(), members.cpu_seconds()
-            if not waits_for_sorting and status["job"] and status["job"]["reason"] == "background":
+            if not waits_for_sorting and status["job"] and status["job"]["reason"] == "L0 debt":
                 break
             written, deleted = total, status["files_deleted"]
             if active - reported > PROGRESS_SECONDS:
@@ -221,7 +221,7 @@ class OneMember(SingleStep):
         self.wait_for_gc()
         before, read = self.gc_status(), members.read()
         self.kvctl("gc", "resume")
-        # Background jobs free little. One further run can make them merge the whole store.
+        # Jobs that sort free little.
         seconds, cpu = self.wait_for_gc(waits_for_sorting=False)
         after = self.gc_status()
         freed = before["file_bytes"] - after["file_bytes"]
