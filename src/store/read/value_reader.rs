@@ -345,7 +345,8 @@ impl ReadBatch {
             return;
         }
         let mut file = OpenSegment::default();
-        // A later batch is not read yet, so its first byte stands for all of it.
+        // A later batch is not read yet, so one byte stands for all of it. That byte is in the middle of a
+        // read, because the pages at both ends come into memory with other records.
         let mut is_cold = None;
         for number in 0..self.reads.len() {
             if self.reads[number].is_sequential {
@@ -358,7 +359,8 @@ impl ReadBatch {
             match is_next.then(|| bytes.try_read(span.clone())).flatten() {
                 Some(read) => self.set_read(number, &read),
                 None => {
-                    let probe = || bytes.try_read(span.start..span.start + 1).is_none();
+                    let middle = span.start.midpoint(span.end);
+                    let probe = || bytes.try_read(middle..middle + 1).is_none();
                     self.reads[number].is_from_disk = is_next || *is_cold.get_or_insert_with(probe);
                     bytes.prefetch(span);
                     self.is_waiting = true;

@@ -1,11 +1,15 @@
 //! A file system that counts reads and can simulate a cold cache.
 
+use std::collections::BTreeSet;
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use nezha_vlog::fs::{CrashFs, DiskSpace, File, Fs};
+use parking_lot::Mutex;
+
+const PAGE_BYTES: u64 = 4096;
 
 /// Counts operations on files.
 #[derive(Debug, Default)]
@@ -18,6 +22,8 @@ pub(super) struct Counts {
     pub(super) prefetch_bytes: AtomicU64,
     /// Simulates a cold cache: each read waits for the disk.
     cold: AtomicBool,
+    /// Whether a cold cache keeps the pages that were prefetched.
+    pub(super) keeps_pages: AtomicBool,
 }
 
 impl Counts {
@@ -53,6 +59,7 @@ impl CountingFs {
         Arc::new(CountingFile {
             file,
             counts: Arc::clone(&self.counts),
+            pages: Mutex::default(),
         })
     }
 }
@@ -101,6 +108,11 @@ impl Fs for CountingFs {
 struct CountingFile {
     file: Arc<dyn File>,
     counts: Arc<Counts>,
+    pages: Mutex<BTreeSet<u64>>,
+}
+
+fn pages(offset: u64, len: u64) -> impl Iterator<Item = u64> {
+    offset / PAGE_BYTES..(offset + len).div_ceil(PAGE_BYTES)
 }
 
 impl File for CountingFile {
@@ -114,7 +126,8 @@ impl File for CountingFile {
         Ok(read)
     }
     fn try_read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<Option<usize>> {
-        if self.counts.cold.load(Ordering::Relaxed) {
+        let is_kept = pages(offset, buf.len() as u64).all(|page| self.pages.lock().contains(&page));
+        if self.counts.cold.load(Ordering::Relaxed) && !is_kept {
             Ok(None)
         } else {
             self.read_at(buf, offset).map(Some)
@@ -124,7 +137,10 @@ impl File for CountingFile {
         self.counts.sequential_reads.fetch_add(1, Ordering::Relaxed);
         self.read_vec_at(len, offset)
     }
-    fn prefetch(&self, _offset: u64, len: u64) {
+    fn prefetch(&self, offset: u64, len: u64) {
+        if self.counts.keeps_pages.load(Ordering::Relaxed) {
+            self.pages.lock().extend(pages(offset, len));
+        }
         self.counts.prefetches.fetch_add(1, Ordering::Relaxed);
         self.counts.prefetch_bytes.fetch_add(len, Ordering::Relaxed);
     }

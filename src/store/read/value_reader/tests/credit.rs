@@ -1,5 +1,7 @@
 //! Only a client's scan of scattered small values earns credit for sorting.
 
+use std::sync::atomic::Ordering;
+
 use nezha_vlog::Command;
 
 use super::{Setup, key, push_first, run_gc, scattered, setup_with};
@@ -40,6 +42,20 @@ fn one_miss_does_not_make_the_rest_of_a_scan_count_as_cold() {
         counts.reset(pushed < 100);
     }));
     assert!(credit(&node) < 100 * 4096 + 900 * 512, "{}", credit(&node));
+}
+
+/// Regression: a scan from the disk earned as little as one from memory.
+#[test]
+fn a_page_that_came_with_a_neighbour_does_not_make_a_record_count_as_cached() {
+    let [forgetting, keeping] = [false, true].map(|keeps_pages| {
+        let Setup { counts, node, .. } = scattered(300, 16 << 10);
+        counts.reset(true);
+        counts.keeps_pages.store(keeps_pages, Ordering::Relaxed);
+        drain(push_first(&node, 300, |_| ()));
+        credit(&node)
+    });
+    assert!(forgetting > 300 * 1024, "{forgetting}");
+    assert_eq!(keeping, forgetting);
 }
 
 /// Regression: one backup made GC rewrite the store.
