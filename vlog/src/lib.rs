@@ -67,6 +67,7 @@ pub use log::Log;
 pub use log::hard_state::HardState;
 pub use log::segment_content::SegmentInfo;
 pub use options::Options;
+pub use read::record_sample::median_of_samples;
 pub use read::segment_bytes::SegmentBytes;
 pub use read::segment_records::{GroupRecords, SegmentRecord, SegmentRecordReader};
 pub use recover::RecoveryReport;

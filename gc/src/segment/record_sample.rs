@@ -1,6 +1,7 @@
 //! Estimates how long the records are that fill a value segment, without reading all of it.
 
 use nezha_vlog::format::RECORD_HEADER_LEN;
+use nezha_vlog::median_of_samples;
 
 use super::error::Error;
 use super::format::{BLOCK_BYTES, record_len_at};
@@ -15,11 +16,9 @@ impl ValueSegment {
     /// Errors: `Corruption` of the block index; `Io`. Blocking.
     pub fn median_record_bytes(&self) -> Result<u64, Error> {
         let blocks = self.block_index()?.blocks;
-        let mut lengths = Vec::new();
-        for sample in 0..SAMPLES {
-            let at = self.summary().record_bytes * (2 * sample + 1) / (2 * SAMPLES);
+        median_of_samples(self.summary().record_bytes, SAMPLES, |at| {
             let Some(block) = blocks.iter().rfind(|block| block.offset <= at) else {
-                continue;
+                return Ok(None);
             };
             // No record starts later in its block.
             let last_start = (at - block.offset).min(BLOCK_BYTES);
@@ -31,9 +30,7 @@ impl ValueSegment {
                 len = next_len;
                 start += len;
             }
-            lengths.push(len);
-        }
-        lengths.sort_unstable();
-        Ok(lengths.get(lengths.len() / 2).copied().unwrap_or(0))
+            Ok(Some(len))
+        })
     }
 }

@@ -1,7 +1,7 @@
 //! The log's read path: entries by index for Raft and apply, and values by pointer for clients and GC.
 
 pub(crate) mod frame_reader;
-mod record_sample;
+pub(crate) mod record_sample;
 pub(crate) mod segment_bytes;
 pub(crate) mod segment_records;
 
