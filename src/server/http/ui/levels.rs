@@ -9,7 +9,7 @@ use super::widgets::{RATIO_BYTES_MIN, bar, fact, number, ratio, size};
 const LEVELS: [(&str, &str); 4] = [
     ("Raft log", "in arrival order"),
     ("Sorted runs", "sorted by GC"),
-    ("Bottom run", "merged from the sorted runs"),
+    ("Merged runs", "made from the sorted runs"),
     ("Old values", "kept for the history"),
 ];
 
