@@ -56,12 +56,12 @@ FIXED = (
 BACKGROUND_LIMIT = 1800
 # While short scans settle, the nodes are checked for background work at this interval, in seconds.
 SETTLE_INTERVAL = 2
-# A cached read that sorting would save earns GC 512 bytes, and about half the rows of a scan cause one. So scans
-# have settled if GC stays idle while they read one row per this many bytes of the store.
-SETTLE_BYTES_PER_ROW = 200
+# A scan of 100 cached rows that crosses 16 runs earns GC 4 KiB for merging them. So scans have settled if GC stays
+# idle while they read one row per this many bytes of the store.
+SETTLE_BYTES_PER_ROW = 40
 # GC never sorts values of this size or more.
 UNSORTED_SIZE = 32 << 10
-# Full scans from the disk have settled after this many without background work. 16 KiB values need more than 12.
+# Full scans from the disk have settled after this many without background work. 16 KiB values need about ten.
 SETTLE_PASSES = 20
 # Disk space of a node per byte of values: the Raft log, the values, and the output of a compaction or of GC.
 # Loads of 10 GB peak at 1.4.
@@ -81,7 +81,7 @@ PAPER = {
     # The baselines have no history.
     "history": "off",
     "puts": "load",
-    "scan_settle_limit": 300.0,
+    "scan_settle_limit": 1800.0,
     "systems": "nezha,original:paper,original:tuned",
     "ycsb_systems": "nezha,original:paper,original:tuned",
     "scan_systems": "nezha,original:paper,original:tuned",
@@ -194,7 +194,7 @@ class Suite(Stage):
         idle for the length of a phase, and while the scans read enough rows to pay for all segments.
         """
         busy_until, written, idle_rows = began, written_before, 0
-        rows_min = keys * size // SETTLE_BYTES_PER_ROW if size < UNSORTED_SIZE else keys
+        rows_min = keys * size // SETTLE_BYTES_PER_ROW if has_gc(cluster) and size < UNSORTED_SIZE else keys
         while True:
             now = time.monotonic()
             if self.is_working(cluster, written):

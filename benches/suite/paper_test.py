@@ -375,8 +375,8 @@ class Parts(unittest.TestCase):
         work = ["write", *[None] * 3, "write", "job"]
         settled = {"seconds": 12, "bytes": [2e9], "is_settled": True}
         self.assertEqual(self.settle(work, scans_per_interval=1000), (settled, 22))
-        # 5,120 rows pay for sorting 1,000 values of 1 KiB.
-        self.assertEqual(self.settle(work, scans_per_interval=1), (settled, 116))
+        # 25,600 rows pay for merging 1,000 values of 1 KiB.
+        self.assertEqual(self.settle(work, scans_per_interval=1), (settled, 524))
 
     def test_full_scans_settle_after_twenty_passes_without_work(self):
         self.cluster.written.return_value, passes = [0], [1]
@@ -391,7 +391,7 @@ class Parts(unittest.TestCase):
 
     def test_scans_that_never_settle_stop_at_the_limit(self):
         background, seconds = self.settle(itertools.repeat("job"), scans_per_interval=1000)
-        self.assertEqual((background["is_settled"], seconds), (False, 300))
+        self.assertEqual((background["is_settled"], seconds), (False, 1800))
 
     def test_first_and_settled_scans_have_separate_tables(self):
         self.cluster.read_calls.side_effect = itertools.count(step=3 << 30)
