@@ -1,5 +1,7 @@
 //! Text encodings for keys and values.
 
+use std::sync::LazyLock;
+
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use clap::ValueEnum;
@@ -121,7 +123,13 @@ fn printable(bytes: &[u8]) -> Option<&str> {
 }
 
 fn encode_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    let digits = bytes.iter().flat_map(|byte| hex_digits(*byte));
+    digits.map(char::from).collect()
+}
+
+const fn hex_digits(byte: u8) -> [u8; 2] {
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    [DIGITS[byte as usize / 16], DIGITS[byte as usize % 16]]
 }
 
 fn decode_hex(text: &str) -> Option<Vec<u8>> {
@@ -139,32 +147,55 @@ pub fn escape(bytes: &[u8]) -> String {
     escape_if(bytes, char::is_control)
 }
 
-/// Whether a character shows as nothing, or like an ordinary space.
+/// Whether a character beyond ASCII shows as nothing, or like an ordinary space.
 fn is_invisible(c: char) -> bool {
-    if c.is_ascii() {
-        return c.is_control();
-    }
     // Rust escapes such characters. After a letter, it leaves combining marks alone.
     let text = format!("a{c}");
     !text.escape_debug().eq(text.chars())
 }
 
-fn escape_if(bytes: &[u8], is_unprintable: fn(char) -> bool) -> String {
-    let mut text = String::with_capacity(bytes.len());
-    for chunk in bytes.utf8_chunks() {
-        for c in chunk.valid().chars() {
-            match c {
-                '\\' => text.push_str("\\\\"),
-                '\n' => text.push_str("\\n"),
-                '\r' => text.push_str("\\r"),
-                '\t' => text.push_str("\\t"),
-                c if is_unprintable(c) => text += &escape_bytes(c.encode_utf8(&mut [0; 4]).as_bytes()),
-                c => text.push(c),
-            }
+/// The text of each byte that is not part of a longer character, and its length. With branches instead of a
+/// table, the processor would mispredict most bytes of a binary value.
+static BYTE_TEXTS: LazyLock<[([u8; 4], usize); 256]> = LazyLock::new(|| {
+    std::array::from_fn(|byte| match byte as u8 {
+        b'\\' => (*br"\\  ", 2),
+        b'\n' => (*br"\n  ", 2),
+        b'\r' => (*br"\r  ", 2),
+        b'\t' => (*br"\t  ", 2),
+        byte @ b' '..=b'~' => ([byte; 4], 1),
+        byte => {
+            let [high, low] = hex_digits(byte);
+            ([b'\\', b'x', high, low], 4)
         }
-        text += &escape_bytes(chunk.invalid());
+    })
+});
+
+/// Escapes ASCII's control characters, and the other characters that are invalid or `is_unprintable`.
+fn escape_if(mut bytes: &[u8], is_unprintable: fn(char) -> bool) -> String {
+    let byte_texts = &*BYTE_TEXTS;
+    let mut text = Vec::with_capacity(bytes.len() + 4);
+    while let [first, rest @ ..] = bytes {
+        if let Some(c) = long_character(bytes).filter(|c| !is_unprintable(*c)) {
+            text.extend_from_slice(&bytes[..c.len_utf8()]);
+            bytes = &bytes[c.len_utf8()..];
+        } else {
+            let (padded, len) = byte_texts[usize::from(*first)];
+            text.extend_from_slice(&padded);
+            text.truncate(text.len() - padded.len() + len);
+            bytes = rest;
+        }
     }
-    text
+    String::from_utf8(text).expect("all invalid bytes are escaped")
+}
+
+/// Returns the character at the start of `bytes`, if it is valid and has several bytes.
+fn long_character(bytes: &[u8]) -> Option<char> {
+    // UTF-8 starts it with the bits 11xxxxxx 10xxxxxx.
+    if u16::from_le_bytes(*bytes.first_chunk()?) & 0xc0c0 != 0x80c0 {
+        return None;
+    }
+    let start = bytes[..bytes.len().min(4)].utf8_chunks().next()?;
+    start.valid().chars().next()
 }
 
 fn escape_bytes(bytes: &[u8]) -> String {
@@ -235,6 +266,18 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn only_valid_and_printable_characters_stay_unescaped() {
+        let text = "\u{e9}\u{85}\u{20ac}\u{1f600} ~\x7f\t\r\n\\".as_bytes();
+        assert_eq!(
+            escape(text),
+            "\u{e9}\\xc2\\x85\u{20ac}\u{1f600} ~\\x7f\\t\\r\\n\\\\"
+        );
+        // An overlong form, a surrogate, and two truncated characters.
+        let invalid = b"\xc0\x80\xed\xa0\x80\xe2\x82a\xf0\x9f\x98";
+        assert_eq!(escape(invalid), r"\xc0\x80\xed\xa0\x80\xe2\x82a\xf0\x9f\x98");
     }
 
     #[test]
