@@ -199,6 +199,39 @@ fn a_user_with_one_prefix_finishes_a_failed_revert() {
     run_as(&server, "alice", "diff app/ --rev 1").is(0, "");
 }
 
+/// The values of sparse changes come from batch gets, and those of dense ones with the next page.
+#[test]
+#[ignore = "slow"]
+fn dense_and_sparse_changes_are_found_and_reverted_across_pages() {
+    const KEYS: usize = 32_000;
+    let server = Kvd::start();
+    let key = |number| format!("k{number:05}");
+    let load = |rows: Vec<(usize, String)>| {
+        let lines = rows
+            .iter()
+            .map(|(number, value)| format!("{}\n", json!({"key": key(*number), "value": value})));
+        let loaded = server.run_with_input(&["load", "-"], String::from_iter(lines).as_bytes());
+        assert_eq!(loaded.code, Some(0), "{loaded:?}");
+    };
+    load(Vec::from_iter(
+        (0..KEYS).map(|number| (number, format!("old{number}"))),
+    ));
+    let before = run(&server, 0, "scan").text().to_owned();
+    let revision = run(&server, 0, "put mark x -w json").json()["mod_revision"].clone();
+    let written = Vec::from_iter((0..KEYS).filter(|number| *number < 12_000 || number % 100 == 0));
+    // The same value again, another one of the same size, and a longer one.
+    let value = |number: usize| format!("{}{number}", ["old", "new", "longer"][number % 3]);
+    load(Vec::from_iter(
+        written.iter().map(|number| (*number, value(*number))),
+    ));
+    run(&server, 0, "del mark");
+    let changed = written.iter().filter(|number| *number % 3 != 0);
+    let diff = String::from_iter(changed.map(|number| format!("modified\t{}\n", key(*number))));
+    assert!(run(&server, 0, &format!("diff k --rev {revision}")).text() == diff);
+    run(&server, 0, &format!("revert k --rev {revision} --yes"));
+    assert!(run(&server, 0, "scan").text() == before);
+}
+
 #[tokio::test]
 #[ignore = "slow"]
 async fn random_reverts_equal_a_model() {

@@ -1,22 +1,15 @@
 //! Compares the keys of a prefix at two revisions, with bounded memory.
 
-use std::collections::VecDeque;
-
 use clap::Args;
 use indicatif::ProgressBar;
 use nezha_api::v1::{Row, ScanRequest};
 use nezha_client::{Client, ClientError};
 use prost::bytes::Bytes;
 
+use super::pages::{PAGE_BYTES_MAX, PageReader, missing_bytes};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::past::PastArgs;
-
-/// Page limits. The last row may take a page over the byte limit.
-const PAGE_ROWS_MAX: u64 = 10_000;
-const PAGE_BYTES_MAX: u64 = 4 << 20;
-/// A value scan reads through gaps of up to this many unneeded keys, because a new scan costs a round trip.
-const GAP_KEYS_MAX: usize = 32;
 
 /// The keys and the past revision to compare.
 #[derive(Debug, Args)]
@@ -33,6 +26,24 @@ pub struct KeyDiff {
     pub key: Bytes,
     pub old: Option<Row>,
     pub new: Option<Row>,
+}
+
+impl KeyDiff {
+    /// Whether only the values can tell if the key has changed.
+    fn may_be_unchanged(&self) -> bool {
+        let outline = |row: &Option<Row>| {
+            let metadata = row.as_ref()?.metadata?;
+            Some((metadata.lease, metadata.value_bytes))
+        };
+        outline(&self.old) == outline(&self.new)
+    }
+
+    /// Returns the old and the new row, if their values must be read.
+    fn needed_rows(&mut self, old_values: bool) -> [Option<&mut Row>; 2] {
+        let is_compared = self.may_be_unchanged();
+        let old = self.old.as_mut().filter(|_| is_compared || old_values);
+        [old, self.new.as_mut().filter(|_| is_compared)]
+    }
 }
 
 /// The changes of a prefix between two fixed revisions.
@@ -69,111 +80,86 @@ impl PrefixDiff {
         })
     }
 
-    /// Visits the keys that were added, were deleted, or have another value or lease, in key order. Reads
-    /// values only near overwritten keys, and near deleted keys if `deleted_values` is set.
+    /// Visits the keys that were added, were deleted, or have another value or lease, in key order. Only
+    /// with `old_values` is the old row sure to have its value.
     pub async fn for_each(
         &self,
-        deleted_values: bool,
+        old_values: bool,
         bar: &ProgressBar,
         mut visit: impl AsyncFnMut(KeyDiff) -> Result<(), CliError>,
     ) -> Result<(), CliError> {
-        let needs_values = |change: &&KeyDiff| match (&change.old, &change.new) {
-            (Some(old), Some(new)) => {
-                old.metadata.map(|old| old.mod_revision) != new.metadata.map(|new| new.mod_revision)
-            }
-            (old, _) => old.is_some() && deleted_values,
-        };
-        let lease = |row: &Row| row.metadata.map(|metadata| metadata.lease);
-        let mut compare = async |change: KeyDiff| {
-            bar.inc(1);
-            match (&change.old, &change.new) {
-                (Some(old), Some(new)) if old.value == new.value && lease(old) == lease(new) => Ok(()),
-                _ => visit(change).await,
-            }
-        };
-        let mut keys = self.cursors(Bytes::new(), Bytes::new(), true);
-        loop {
-            let mut next = self.next_key(&mut keys).await?;
-            if let Some(first) = next.as_ref().filter(needs_values) {
-                let start = first.key.clone();
-                let mut gap = 0;
-                while let Some(change) = &next {
-                    gap = if needs_values(&change) { 0 } else { gap + 1 };
-                    if gap > GAP_KEYS_MAX {
-                        break;
-                    }
-                    bar.tick();
-                    next = self.next_key(&mut keys).await?;
-                }
-                let end = next.as_ref().map(|next| next.key.clone());
-                let mut values = self.cursors(start, end.unwrap_or_default(), false);
-                while let Some(change) = self.next_key(&mut values).await? {
-                    compare(change).await?;
-                }
-            }
-            let Some(change) = next else { return Ok(()) };
-            compare(change).await?;
-        }
-    }
-
-    fn cursors(&self, start: Bytes, end: Bytes, keys_only: bool) -> [PageReader; 2] {
-        [self.old_revision, self.new_revision].map(|revision| {
+        let mut sides = [self.old_revision, self.new_revision].map(|revision| {
             PageReader::new(ScanRequest {
                 prefix: self.prefix.clone(),
-                start: start.clone(),
-                end: end.clone(),
-                keys_only,
+                keys_only: true,
                 revision,
                 ..ScanRequest::default()
             })
-        })
-    }
-
-    /// Returns the next key that exists at either revision.
-    async fn next_key(&self, [old, new]: &mut [PageReader; 2]) -> Result<Option<KeyDiff>, ClientError> {
-        let (old_key, new_key) = tokio::try_join!(old.peek(&self.client), new.peek(&self.client))?;
-        let Some(key) = old_key.into_iter().chain(new_key).min().cloned() else {
-            return Ok(None);
-        };
-        let [old, new] = [old, new].map(|cursor| cursor.page.pop_front_if(|row| row.key == key));
-        Ok(Some(KeyDiff { key, old, new }))
-    }
-}
-
-/// Reads a range in whole pages, because an open scan could expire while the caller does other work.
-pub struct PageReader {
-    page: VecDeque<Row>,
-    next_page: Option<ScanRequest>,
-}
-
-impl PageReader {
-    /// `request` must name a revision, so that all pages show the same state.
-    pub fn new(request: ScanRequest) -> PageReader {
-        PageReader {
-            page: VecDeque::new(),
-            next_page: Some(ScanRequest {
-                limit_rows: PAGE_ROWS_MAX,
-                limit_bytes: PAGE_BYTES_MAX,
-                ..request
-            }),
-        }
-    }
-
-    /// Returns the next page, which is empty at the end.
-    pub async fn next_page(&mut self, client: &Client) -> Result<VecDeque<Row>, ClientError> {
-        self.peek(client).await?;
-        Ok(std::mem::take(&mut self.page))
-    }
-
-    async fn peek(&mut self, client: &Client) -> Result<Option<&Bytes>, ClientError> {
-        if let Some(mut request) = self.next_page.take_if(|_| self.page.is_empty()) {
-            let mut scan = client.scan(request.clone());
-            while let Some(row) = scan.next().await? {
-                self.page.push_back(row);
+        });
+        while let Some(mut written) = self.next_written_keys(&mut sides, bar).await? {
+            for (side, pages) in sides.iter_mut().enumerate() {
+                pages.expect_needed(needed_rows(&mut written, side, old_values).len());
             }
-            request.resume_key = scan.position().resume_key.clone();
-            self.next_page = (scan.more() == Some(true)).then_some(request);
+            while !written.is_empty() {
+                let count = count_within_page(&mut written, old_values);
+                for (side, pages) in sides.iter_mut().enumerate() {
+                    let rows = needed_rows(&mut written[..count], side, old_values);
+                    pages.fill_values(&self.client, rows).await?;
+                }
+                for change in written.drain(..count) {
+                    let [old, new] = [&change.old, &change.new].map(|row| row.as_ref().map(|row| &row.value));
+                    if !change.may_be_unchanged() || old != new {
+                        visit(change).await?;
+                    }
+                }
+            }
         }
-        Ok(self.page.front().map(|row| &row.key))
+        Ok(())
     }
+
+    /// Returns the keys up to the end of a page that were written between the revisions; `None` at the end.
+    async fn next_written_keys(
+        &self,
+        [old, new]: &mut [PageReader; 2],
+        bar: &ProgressBar,
+    ) -> Result<Option<Vec<KeyDiff>>, ClientError> {
+        let mod_revision = |row: &Option<Row>| Some(row.as_ref()?.metadata?.mod_revision);
+        let mut written = Vec::new();
+        loop {
+            let (old_key, new_key) = tokio::try_join!(old.peek(&self.client), new.peek(&self.client))?;
+            let Some(key) = old_key.into_iter().chain(new_key).min().cloned() else {
+                return Ok(Some(written).filter(|written| !written.is_empty()));
+            };
+            bar.inc(1);
+            let change = KeyDiff {
+                old: old.pop_if(&key),
+                new: new.pop_if(&key),
+                key,
+            };
+            if mod_revision(&change.old) != mod_revision(&change.new) {
+                written.push(change);
+            }
+            if old.is_between_pages() || new.is_between_pages() {
+                return Ok(Some(written));
+            }
+        }
+    }
+}
+
+/// Returns the rows whose values must be read: the old ones for `side` 0, and the new ones for 1.
+fn needed_rows(changes: &mut [KeyDiff], side: usize, old_values: bool) -> Vec<&mut Row> {
+    let rows = changes.iter_mut().map(|change| change.needed_rows(old_values));
+    rows.filter_map(|mut rows| rows[side].take()).collect()
+}
+
+/// Returns the number of the first `changes` whose missing values fill a page.
+fn count_within_page(changes: &mut [KeyDiff], old_values: bool) -> usize {
+    let mut bytes = 0_u64;
+    let last = changes.iter_mut().position(|change| {
+        for row in change.needed_rows(old_values).into_iter().flatten() {
+            bytes = bytes.saturating_add(missing_bytes(row));
+        }
+        bytes >= PAGE_BYTES_MAX
+    });
+    last.map_or(changes.len(), |last| last + 1)
 }

@@ -2,7 +2,7 @@
 //! because these writes can fill up the history and so compact the very revision that they are restoring.
 
 use std::collections::HashMap;
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
 
 use indicatif::ProgressBar;
 use nezha_client::{Client, ClientError};
@@ -38,9 +38,9 @@ pub struct Step {
 }
 
 impl Step {
-    /// Returns an upper bound of the size in a transaction, which names the key three times.
+    /// Returns an upper bound of the size in a transaction, which names the key twice.
     pub fn txn_bytes(&self) -> usize {
-        self.encoded_len() + 2 * self.key.len() + 128
+        self.encoded_len() + self.key.len() + 128
     }
 }
 
@@ -53,7 +53,7 @@ pub struct BatchLimits {
 
 /// The steps, in key order.
 pub struct Plan {
-    file: SpooledTempFile,
+    file: BufWriter<SpooledTempFile>,
     pub steps: usize,
     pub deletes: usize,
     /// Number of absent keys that cannot be restored, because their old lease has ended.
@@ -65,8 +65,10 @@ pub struct Plan {
 
 impl Plan {
     /// Returns the steps in batches, none of which is empty.
-    pub fn into_batches(mut self, limits: BatchLimits) -> impl Iterator<Item = Result<Vec<Step>, CliError>> {
-        let steps = (0..self.steps).map(move |_| self.read().map_err(CliError::io(USE_FILE)));
+    pub fn into_batches(self, limits: BatchLimits) -> impl Iterator<Item = Result<Vec<Step>, CliError>> {
+        // `Planner::finish` has flushed it.
+        let mut file = BufReader::new(self.file.into_parts().0);
+        let steps = (0..self.steps).map(move |_| read_step(&mut file).map_err(CliError::io(USE_FILE)));
         let mut steps = steps.peekable();
         std::iter::from_fn(move || {
             let mut batch = Vec::new();
@@ -91,14 +93,14 @@ impl Plan {
         self.file.write_all(&step.encoded_len().to_le_bytes())?;
         self.file.write_all(&step.encode_to_vec())
     }
+}
 
-    fn read(&mut self) -> io::Result<Step> {
-        let mut length = [0; size_of::<usize>()];
-        self.file.read_exact(&mut length)?;
-        let mut bytes = vec![0; usize::from_le_bytes(length)];
-        self.file.read_exact(&mut bytes)?;
-        Ok(Step::decode(Bytes::from(bytes))?)
-    }
+fn read_step(file: &mut impl Read) -> io::Result<Step> {
+    let mut length = [0; size_of::<usize>()];
+    file.read_exact(&mut length)?;
+    let mut bytes = vec![0; usize::from_le_bytes(length)];
+    file.read_exact(&mut bytes)?;
+    Ok(Step::decode(Bytes::from(bytes))?)
 }
 
 /// Builds a plan. Lists the first steps and all skipped keys on stderr.
@@ -118,7 +120,7 @@ impl<'a> Planner<'a> {
             bar: progress_bar(context, &format!("{name}: {{pos}} keys read, {{elapsed}}"), 0),
             leases: LeaseCache::default(),
             plan: Plan {
-                file: SpooledTempFile::new(MEMORY_BYTES_MAX),
+                file: BufWriter::new(SpooledTempFile::new(MEMORY_BYTES_MAX)),
                 steps: 0,
                 deletes: 0,
                 skipped: 0,
@@ -138,7 +140,7 @@ impl<'a> Planner<'a> {
             lease: previous.lease,
             mod_revision: current.mod_revision,
         };
-        let key = self.context.encoding.encode(&step.key);
+        let key = || self.context.encoding.encode(&step.key);
         let mut cause = "";
         // Without the change, the key would have ended with its lease.
         if self.leases.has_ended(&self.context.client, step.lease).await? {
@@ -147,13 +149,13 @@ impl<'a> Planner<'a> {
             step.lease = 0;
         }
         if step.value.is_none() && step.mod_revision == 0 {
-            self.bar.suspend(|| errln!("skip    {key}{cause}"));
+            self.bar.suspend(|| errln!("skip    {}{cause}", key()));
             self.plan.skipped += 1;
             return Ok(());
         }
         if self.plan.steps < LISTED_KEYS_MAX {
             let action = if step.value.is_some() { "restore" } else { "delete" };
-            self.bar.suspend(|| errln!("{action:<7} {key}{cause}"));
+            self.bar.suspend(|| errln!("{action:<7} {}{cause}", key()));
         }
         self.plan.leased += usize::from(step.lease != 0 || current.lease != 0);
         self.plan.push(&step).map_err(CliError::io(USE_FILE))

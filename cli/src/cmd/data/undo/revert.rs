@@ -86,9 +86,7 @@ async fn revert(context: &Context, args: RevertArgs) -> Result<(), CliError> {
         }
         // The revision of a relative time would change.
         writer.set_resume(format!("run it again with --revision {old_revision}"));
-        for batch in plan.into_batches(limits) {
-            writer.write(batch?).await?;
-        }
+        writer.write_all(plan, limits).await?;
     }
     let counts = writer.finish();
     let json = RevertJson {

@@ -10,8 +10,9 @@ use nezha_support::errln;
 use prost::bytes::Bytes;
 use serde_json::json;
 
-use super::changes::{KeyDiff, PageReader};
+use super::changes::KeyDiff;
 use super::deletes::Deletes;
+use super::pages::PageReader;
 use super::plan::{BatchLimits, Plan, Planner, Step};
 use super::writer::{KEY_HAS_CHANGED, Writer, explain};
 use crate::cmd::data::del::hint::{probe_revision, undelete_command};

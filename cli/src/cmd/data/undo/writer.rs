@@ -1,28 +1,32 @@
 //! Writes a plan in transactions that leave changed keys alone, and keeps count of how far it got.
 
+use std::cell::{Cell, RefCell};
+use std::collections::HashMap;
 use std::fmt;
 
+use futures::future::join_all;
 use indicatif::ProgressBar;
 use nezha_api::errors::Reason;
 use nezha_api::etcd::request_op::Request;
-use nezha_api::etcd::response_op::Response;
-use nezha_api::etcd::{Compare, PutRequest, RequestOp, TxnRequest, TxnResponse};
+use nezha_api::etcd::{Compare, PutRequest, RequestOp, TxnRequest};
+use nezha_api::v1::BatchGetRequest;
 use nezha_client::{Client, ClientError};
 use nezha_support::errln;
 use prost::bytes::Bytes;
 
+use super::pages::BATCH_KEYS_DEFAULT;
 use super::plan::{BatchLimits, LeaseCache, Plan, Step};
-use crate::cmd::data::del::range::{delete_request, select};
 use crate::context::Context;
 use crate::error::{CliError, Exit};
 use crate::output::progress_bar;
 
-/// Transaction limits that apply on every server, and the default of `--max-txn-ops`.
+/// Transaction limits that apply on every server.
 const TXN_BYTES_MAX: usize = 64 << 20;
 const TXN_KEYS_MAX: usize = 10_000;
-const TXN_KEYS_DEFAULT: usize = 128;
 /// Maximum size of a transaction with several keys if the plan is not atomic.
 const BATCH_BYTES_MAX: usize = 4 << 20;
+/// Maximum number of transactions in flight. Together they have at most the size of one.
+const CONCURRENT_TXNS: usize = 32;
 
 /// The cause of most conflicts.
 pub const KEY_HAS_CHANGED: &str = "a later write has changed the key";
@@ -67,7 +71,9 @@ pub struct Writer<'a> {
     /// Completes "to finish it, ...".
     resume: String,
     bar: ProgressBar,
-    counts: Counts,
+    counts: RefCell<Counts>,
+    /// Number of keys whose transactions have no known outcome.
+    unknown: Cell<usize>,
 }
 
 impl<'a> Writer<'a> {
@@ -78,10 +84,11 @@ impl<'a> Writer<'a> {
             name,
             resume: String::new(),
             bar: progress_bar(context, &template, plan.steps as u64),
-            counts: Counts {
+            counts: RefCell::new(Counts {
                 skipped: plan.skipped,
                 ..Counts::default()
-            },
+            }),
+            unknown: Cell::new(0),
         }
     }
 
@@ -112,29 +119,52 @@ impl<'a> Writer<'a> {
     /// Sets the words that complete "to finish it, ..." if the command ends early.
     pub fn set_resume(&mut self, resume: String) {
         self.resume = resume;
-        self.report(0);
+        self.report();
+    }
+
+    /// Writes all steps, with several transactions in flight.
+    pub async fn write_all(&self, plan: Plan, limits: BatchLimits) -> Result<(), CliError> {
+        let keys = CONCURRENT_TXNS * limits.keys;
+        for steps in plan.into_batches(BatchLimits { keys, ..limits }) {
+            let mut steps = steps?.into_iter().peekable();
+            let mut writes = Vec::new();
+            while steps.peek().is_some() {
+                writes.push(self.write(steps.by_ref().take(limits.keys).collect()));
+            }
+            // After an error the others still finish, so that their outcomes are known.
+            let errors = join_all(writes).await.into_iter().filter_map(Result::err);
+            // An unknown outcome decides the exit code.
+            let is_known = |error: &ClientError| !matches!(error, ClientError::OutcomeUnknown { .. });
+            if let Some(error) = errors.min_by_key(is_known) {
+                return Err(error.into());
+            }
+        }
+        Ok(())
     }
 
     /// Writes a batch in one transaction, which it repeats without the keys that have a conflict. Returns
     /// the revision and the steps of the transaction, unless no key is left.
-    pub async fn write(&mut self, mut batch: Vec<Step>) -> Result<Option<(u64, Vec<Step>)>, ClientError> {
+    pub async fn write(&self, mut batch: Vec<Step>) -> Result<Option<(u64, Vec<Step>)>, ClientError> {
         while !batch.is_empty() {
-            self.report(batch.len());
+            self.unknown.update(|keys| keys + batch.len());
+            self.report();
             let result = self.context.client.txn(transaction(&batch)).await;
             if result.as_ref().is_ok_and(|response| response.succeeded) {
-                self.counts.written += batch.len();
-                self.counts.transactions += 1;
+                let mut counts = self.counts.borrow_mut();
+                counts.written += batch.len();
+                counts.transactions += 1;
                 self.bar.inc(batch.len() as u64);
             }
             if !matches!(result, Err(ClientError::OutcomeUnknown { .. })) {
-                self.report(0);
+                self.unknown.update(|keys| keys - batch.len());
+                self.report();
             }
             batch = match result {
                 Ok(response) if response.succeeded => {
                     let revision = response.header.unwrap_or_default().revision;
                     return Ok(Some((revision.cast_unsigned(), batch)));
                 }
-                Ok(response) => self.without_changed_keys(batch, response),
+                Ok(_) => self.without_changed_keys(batch).await?,
                 Err(error) if error.reason() == Some(Reason::LeaseNotFound) => {
                     self.without_ended_leases(batch).await?
                 }
@@ -145,43 +175,52 @@ impl<'a> Writer<'a> {
     }
 
     /// Names a key that is left alone.
-    pub fn conflict(&mut self, key: &[u8], cause: &str) {
-        self.counts.conflicts += 1;
+    pub fn conflict(&self, key: &[u8], cause: &str) {
+        self.counts.borrow_mut().conflicts += 1;
         let key = self.context.encoding.encode(key);
         self.bar.suspend(|| errln!("conflict {key}: {cause}"));
     }
 
     /// Counts a written key as a conflict, because the caller has taken the write back.
     pub fn retract(&mut self, key: &[u8]) {
-        self.counts.written -= 1;
+        self.counts.get_mut().written -= 1;
         self.conflict(key, KEY_HAS_CHANGED);
-        self.report(0);
+        self.report();
     }
 
     /// Returns the final counts.
     pub fn finish(self) -> Counts {
+        let counts = self.counts.into_inner();
         self.context.progress.set(format!(
             "the {} has finished, and has written {} keys",
-            self.name, self.counts.written
+            self.name, counts.written
         ));
-        self.counts
+        counts
     }
 
-    fn without_changed_keys(&mut self, batch: Vec<Step>, response: TxnResponse) -> Vec<Step> {
+    async fn without_changed_keys(&self, batch: Vec<Step>) -> Result<Vec<Step>, ClientError> {
+        let request = BatchGetRequest {
+            keys: Vec::from_iter(batch.iter().map(|step| step.key.clone())),
+            keys_only: true,
+            ..BatchGetRequest::default()
+        };
+        let (_, rows) = self.context.client.batch_get_with(request).await?;
+        let revisions = rows
+            .into_iter()
+            .filter_map(|row| Some((row.key, row.metadata?.mod_revision)));
+        let revisions: HashMap<_, _> = revisions.collect();
         let mut rest = Vec::new();
-        for (step, read) in batch.into_iter().zip(response.responses) {
-            if let Some(Response::ResponseRange(read)) = read.response
-                && read.kvs.first().map_or(0, |pair| pair.mod_revision as u64) == step.mod_revision
-            {
+        for step in batch {
+            if revisions.get(&step.key).copied().unwrap_or(0) == step.mod_revision {
                 rest.push(step);
             } else {
                 self.conflict(&step.key, KEY_HAS_CHANGED);
             }
         }
-        rest
+        Ok(rest)
     }
 
-    async fn without_ended_leases(&mut self, batch: Vec<Step>) -> Result<Vec<Step>, ClientError> {
+    async fn without_ended_leases(&self, batch: Vec<Step>) -> Result<Vec<Step>, ClientError> {
         let mut leases = LeaseCache::default();
         let mut rest = Vec::new();
         for step in batch {
@@ -194,12 +233,15 @@ impl<'a> Writer<'a> {
         Ok(rest)
     }
 
-    /// Sets the text for an early end, at which the outcome of `unknown` keys is open.
-    fn report(&self, unknown: usize) {
+    /// Sets the text for an early end.
+    fn report(&self) {
+        let unknown = self.unknown.get();
         self.context.progress.set(format!(
             "the {} is incomplete: {} keys are written, and {unknown} more have an unknown outcome; to \
              finish it, {}",
-            self.name, self.counts.written, self.resume
+            self.name,
+            self.counts.borrow().written,
+            self.resume
         ));
     }
 }
@@ -224,34 +266,27 @@ async fn probe_txn_keys(client: &Client, key: &Bytes, keys: usize) -> Result<usi
         };
         match client.txn(probe).await {
             Err(error) if keys > 1 && error.reason() == Some(Reason::InvalidRequest) => {
-                keys = (keys / 2).min(TXN_KEYS_DEFAULT);
+                keys = (keys / 2).min(BATCH_KEYS_DEFAULT);
             }
             result => return result.map(|_| keys),
         }
     }
 }
 
-/// Returns a transaction that writes all keys if none has changed, and otherwise reads their revisions.
+/// Returns a transaction that writes all keys if none has changed.
 fn transaction(batch: &[Step]) -> TxnRequest {
-    let mut txn = TxnRequest::default();
-    let operation = |request| RequestOp {
-        request: Some(request),
-    };
-    for step in batch {
-        let mut range = select(step.key.to_vec(), false, None);
-        range.keys_only = true;
-        txn.compare
-            .push(Compare::mod_revision_is(step.key.clone(), step.mod_revision));
-        txn.success.push(operation(match step.value.clone() {
-            Some(value) => Request::RequestPut(PutRequest {
+    let is_unchanged = |step: &Step| Compare::mod_revision_is(step.key.clone(), step.mod_revision);
+    let write = |step: &Step| match step.value.clone() {
+        Some(value) => RequestOp {
+            request: Some(Request::RequestPut(PutRequest {
                 key: step.key.clone(),
                 value,
                 lease: step.lease,
                 ..PutRequest::default()
-            }),
-            None => Request::RequestDeleteRange(delete_request(range.clone())),
-        }));
-        txn.failure.push(operation(Request::RequestRange(range)));
-    }
-    txn
+            })),
+        },
+        None => RequestOp::delete_range(step.key.clone(), Bytes::new()),
+    };
+    let compares = Vec::from_iter(batch.iter().map(is_unchanged));
+    TxnRequest::when(compares, Vec::from_iter(batch.iter().map(write)))
 }
