@@ -21,6 +21,8 @@ FROM tools AS build
 # A profile of Cargo.toml: `release` is that of `make run`, and `dist` adds link-time optimization.
 ARG PROFILE=release
 ENV CXX=/usr/local/bin/cxx.sh BUILD="cargo build --workspace --locked --profile $PROFILE --bin kvd --bin kvctl"
+# As in .cargo/config.toml.
+ENV AWS_LC_SYS_NO_JITTER_ENTROPY=1
 COPY deploy/setup/cxx.sh /usr/local/bin/
 
 COPY --from=sources /inputs/dependencies .
