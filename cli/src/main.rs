@@ -35,6 +35,10 @@ use cmd::{Cli, Command, admin, auth, data};
 use context::{Context, Progress};
 use error::{CliError, Exit};
 
+/// glibc's allocator returns the buffers of large responses to the kernel, and has to fault them in again.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// How long to wait on exit for blocking tasks, such as deleting an unfinished file.
 const SHUTDOWN_WAIT: Duration = Duration::from_millis(500);
 

@@ -56,6 +56,12 @@ impl ChunkEncoder {
         self.append(message, field_len(len), |chunk| start_field(number, len, chunk));
     }
 
+    /// Appends bytes that are already encoded.
+    pub fn raw(&mut self, bytes: &[u8]) {
+        self.reserve(bytes.len());
+        self.current.extend_from_slice(bytes);
+    }
+
     /// Returns the chunks of all that was appended, in order, and adds no gRPC prefix.
     pub fn finish(mut self) -> Vec<Bytes> {
         self.end_chunk();
@@ -145,12 +151,14 @@ impl ChunkEncoder {
     }
 }
 
-fn start_field(number: u32, len: usize, chunk: &mut Vec<u8>) {
+/// Appends the start of a field with `len` bytes of content.
+pub fn start_field(number: u32, len: usize, chunk: &mut Vec<u8>) {
     encode_key(number, WireType::LengthDelimited, chunk);
     encode_varint(len as u64, chunk);
 }
 
-fn start_message(len: usize, chunk: &mut Vec<u8>) {
+/// Appends the prefix of a gRPC message with `len` bytes.
+pub fn start_message(len: usize, chunk: &mut Vec<u8>) {
     chunk.put_u8(0);
     chunk.put_u32(len as u32);
 }

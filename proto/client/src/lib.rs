@@ -53,6 +53,7 @@ mod member_call;
 mod options;
 mod pipeline;
 mod pool;
+mod responses;
 mod retry;
 mod rpc;
 mod shared_leases;

@@ -14,7 +14,9 @@ use parking_lot::Mutex;
 use slab::Slab;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
-use tonic::{Code, Status, Streaming};
+use tonic::{Code, Status};
+
+use crate::responses::{Responses, hiding_bodies};
 
 /// Larger values bypass the pipeline, because they would hold up the operations behind them.
 pub(crate) const VALUE_BYTES_MAX: usize = 1 << 20;
@@ -127,8 +129,9 @@ async fn run(
         let request = requests.recv().await?;
         Some((request, requests))
     });
-    let mut client = PipelineServiceClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    let reason = match client.pipeline(requests).await {
+    let mut client = PipelineServiceClient::new(hiding_bodies(channel));
+    let opened = async { Responses::of(client.pipeline(requests).await?, RESPONSE_BYTES_MAX).await };
+    let reason = match opened.await {
         Ok(responses) => receive(responses.into_inner(), &pending).await,
         // Another program may listen at this address. A unary call then reports that.
         Err(status) if is_safe_to_retry(&status) || status.code() == Code::Unimplemented => {
@@ -146,7 +149,7 @@ async fn run(
 
 /// Passes the responses to their callers, and returns why the stream closed.
 async fn receive(
-    mut responses: Streaming<PipelineResponse>,
+    mut responses: Responses<PipelineResponse>,
     pending: &Mutex<PendingRequests>,
 ) -> CloseReason {
     let mut header = ResponseHeader::default();

@@ -8,12 +8,13 @@ use nezha_api::errors::{ApiError, Reason, describe_status, is_transport_error};
 use nezha_api::v1::kv_service_client::KvServiceClient;
 use nezha_api::v1::{Consistency, ResponseHeader, Row, ScanRequest, ScanResponse};
 use tokio::time::Instant;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::kv::read_kind;
 use crate::call::{full_jitter, is_redirected_read};
 use crate::connection::Connection;
 use crate::endpoint::Endpoint;
+use crate::responses::{Responses, hiding_bodies};
 use crate::{Client, ClientError, EndpointFailure, FailureKind, ScanPosition};
 
 /// A streaming scan, which returns rows in key order, all from the same revision.
@@ -60,7 +61,7 @@ pub struct Scan {
 struct ScanStream {
     endpoint: Arc<Endpoint>,
     connection: Arc<Connection>,
-    responses: Streaming<ScanResponse>,
+    responses: Responses<ScanResponse>,
 }
 
 /// A scan gives up after this many consecutive failures, except that a lagging member gets the full timeout
@@ -254,11 +255,8 @@ impl Scan {
             .open_stream(read_kind(consistency), |connection| {
                 let request = request.clone();
                 async move {
-                    let service = KvServiceClient::new(connection.channel.clone());
-                    let response = service
-                        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                        .scan(request)
-                        .await?;
+                    let mut service = KvServiceClient::new(hiding_bodies(connection.channel.clone()));
+                    let response = Responses::of(service.scan(request).await?, MESSAGE_BYTES_MAX).await?;
                     Ok(response.map(|responses| (connection, responses)))
                 }
             })
