@@ -10,7 +10,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use crate::entry::compression::StoredValue;
-use crate::entry::record::{record_len, verify_record};
+use crate::entry::record::{RawRecord, record_len, verify_record};
 use crate::entry::{Entry, Payload};
 use crate::error::{DecodeError, Error};
 use crate::format::{FRAME_HEADER_LEN, segment_path};
@@ -373,12 +373,14 @@ impl Log {
             return None;
         };
         let in_body = at.offset.checked_sub(frame.offset + FRAME_HEADER_LEN)?;
-        let mut records = command.layout().records.into_iter();
-        let record = records.find(|record| record.offset == in_body)?;
-        (record.key == key && record.header.value_ref(at.segment, at.offset) == at).then(|| {
+        let bytes = command.as_bytes().get(usize::try_from(in_body).ok()?..)?;
+        let record = RawRecord::all(bytes).next()?;
+        let header = record.header;
+        let is_wanted = header.log_index == log_index && header.value_ref(at.segment, at.offset) == at;
+        (is_wanted && record.key() == key).then(|| {
             let mut value = Vec::new();
-            crate::copy::append(&mut value, &command.as_bytes().slice(record.value_range()));
-            record.header.value(value.into())
+            crate::copy::append(&mut value, record.value());
+            header.value(value.into())
         })
     }
 }
