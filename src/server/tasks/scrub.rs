@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use nezha_api::v1::{ScrubRequest, ScrubStatus, StatusRequest};
+use nezha_connection::metrics::CLIENT_SENT_BYTES;
 use nezha_membership::member_client;
 use nezha_raft::{MemberInfo, NodeId, RaftMonitor};
 use nezha_store::gc::scrub;
@@ -19,7 +20,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay after a scrub has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(3600);
 /// A scrub works for at least this long, then sleeps for [`PAUSE_FACTOR`] times as long. It thus uses a
-/// twentieth of one core and of the disk's time, and slows down when clients keep them busy.
+/// twentieth of one core and of the disk's time, and slows down when clients keep them busy. If someone
+/// waits for it, it sleeps only after the member has done something for a client.
 const WORK_TIME: Duration = Duration::from_millis(1);
 const PAUSE_FACTOR: u32 = 19;
 const PAUSE_MAX: Duration = Duration::from_millis(500);
@@ -154,12 +156,17 @@ impl Scrubber {
         save(&start);
         let mut resumed = Instant::now();
         let mut saved = Instant::now();
+        let activity = || (CLIENT_SENT_BYTES.get(), store.log().durable_seq());
+        let mut last_activity = activity();
         scrub(store, &self.raft.identity().peers, start, &mut |position| {
             self.status.lock().verified_bytes = position.verified_bytes;
             if resumed.elapsed() >= WORK_TIME {
-                store
-                    .executor()
-                    .sleep((resumed.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
+                let is_idle = std::mem::replace(&mut last_activity, activity()) == last_activity;
+                if !(is_idle && self.is_awaited()) {
+                    store
+                        .executor()
+                        .sleep((resumed.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX));
+                }
                 if saved.elapsed() >= SAVE_INTERVAL {
                     save(position);
                     saved = Instant::now();
@@ -167,6 +174,12 @@ impl Scrubber {
                 resumed = Instant::now();
             }
         })
+    }
+
+    /// Whether a requested scrub is running, or has to wait for the one that is.
+    fn is_awaited(&self) -> bool {
+        let status = self.status.lock();
+        status.requested > status.ended
     }
 
     /// Whether the interval has passed. Starts it in a new store, and after the clock went back. Blocking.
