@@ -142,7 +142,13 @@ impl Fixture {
                 request: Some(operation),
             });
         }
-        let prepared = txn::prepare(request, &self.store.reader().super_version(), &|| false).unwrap();
+        let prepared = txn::prepare(
+            request,
+            &self.store.reader().super_version(),
+            &mut txn::RangeMemory::new(u64::MAX),
+            &|| false,
+        )
+        .unwrap();
         self.append(command::txn(
             command::Author::default(),
             prepared.txn,

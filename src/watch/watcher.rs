@@ -1,6 +1,7 @@
 //! Reads the events for one client's watches.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::pin::pin;
 use std::sync::Arc;
 
 use futures::FutureExt;
@@ -195,6 +196,16 @@ impl Watcher {
     ///
     /// Errors: a value or the history cannot be read. The watcher must not be used again.
     pub async fn next(&mut self) -> Result<Option<(WatchId, Update)>, ReadError> {
+        self.next_unless(std::future::pending()).await
+    }
+
+    /// Like [`Watcher::next`], but stops waiting for the change index when the client asks for a `new_watch`.
+    /// Watches that resume together must pass through the history together, or else each reads it again.
+    pub async fn next_unless(
+        &mut self,
+        new_watch: impl Future<Output = ()>,
+    ) -> Result<Option<(WatchId, Update)>, ReadError> {
+        let mut new_watch = pin!(new_watch);
         loop {
             // Otherwise many watches would block a thread that Raft also needs.
             consume_budget().await;
@@ -206,7 +217,11 @@ impl Watcher {
                 self.load_page().await?;
                 None
             } else if !self.round.unindexed.is_empty() && self.round.index_waits < INDEX_WAITS_MAX {
-                self.load_index().await?;
+                tokio::select! {
+                    biased;
+                    () = &mut new_watch => self.round.index_waits = INDEX_WAITS_MAX,
+                    loaded = self.load_index() => loaded?,
+                }
                 None
             } else {
                 self.round = Round::default();

@@ -144,6 +144,19 @@ async fn resumed_watches_share_their_reads_of_a_history_that_exceeds_the_change_
     }
 }
 
+/// Regression: each new watch of a stream made its earlier ones read on, and had to read that part again.
+#[tokio::test]
+async fn a_round_does_not_read_the_history_while_the_client_adds_watches() {
+    let mut fixture = Fixture::new(0, UNLIMITED);
+    fill(&mut fixture);
+    let mut client = fixture.watch([watch(&key(KEYS - 1), "", 2)]).await;
+    client.watcher.start_round();
+    let update = client.watcher.next_unless(std::future::ready(())).await;
+    assert!(update.unwrap().is_none() && client.watcher.is_behind());
+    assert_eq!(fixture.hub.change_index.stats().built, 0);
+    assert_eq!(count_events(&mut client).await, 1);
+}
+
 #[tokio::test]
 async fn small_spans_are_merged() {
     let mut fixture = Fixture::new(0, UNLIMITED);

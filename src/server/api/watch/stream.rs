@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use futures::stream::{FuturesUnordered, select_all};
+use futures::stream::{FuturesUnordered, Peekable, select_all};
 use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::watch_create_request::FilterType;
 use nezha_api::etcd::watch_request::RequestUnion;
@@ -61,6 +62,20 @@ fn refusal_text(dialect: &Dialect, error: CallError) -> String {
     let text = auth_summary(&error).to_owned();
     let code = dialect.status(error).code();
     format!("rpc error: code = {code:?} desc = etcdserver: {text}")
+}
+
+/// The requests of a watch stream.
+pub(super) trait WatchRequests: futures::Stream<Item = Result<WatchRequest, Status>> + Unpin {}
+
+impl<S: futures::Stream<Item = Result<WatchRequest, Status>> + Unpin> WatchRequests for S {}
+
+/// Completes if the next request creates a watch, and leaves it in `requests`.
+async fn wait_for_create(requests: &mut Peekable<impl WatchRequests>) {
+    let next = Pin::new(requests).peek().await;
+    let request = next.and_then(|request| request.as_ref().ok()?.request_union.as_ref());
+    if !matches!(request, Some(RequestUnion::CreateRequest(_))) {
+        std::future::pending().await
+    }
 }
 
 /// Options of a watch that concern only its responses.
@@ -161,12 +176,9 @@ impl<'a> WatchStream<'a> {
     }
 
     /// Runs until an error. As in etcd, the watches continue after the end of `requests`.
-    pub(super) async fn run(
-        mut self,
-        requests: impl futures::Stream<Item = Result<WatchRequest, Status>> + Unpin,
-    ) -> Result<Infallible, CallError> {
+    pub(super) async fn run(mut self, requests: impl WatchRequests) -> Result<Infallible, CallError> {
         // Polls the requests only after they have woken this task, and not for each event.
-        let mut requests = select_all([requests]);
+        let mut requests = select_all([requests]).peekable();
         let period = self.handler.progress_interval;
         let mut notifications = interval_at(Instant::now() + period, period);
         notifications.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -175,7 +187,11 @@ impl<'a> WatchStream<'a> {
         loop {
             let is_progress_due = !self.requested.is_empty() || self.periodic.is_some();
             tokio::select! {
-                Some(request) = requests.next() => wants_notifications |= self.handle(request?).await?,
+                Some(request) = requests.next() => {
+                    wants_notifications |= self.handle(request?).await?;
+                    // etcd's Go client resumes its next watch only after this response.
+                    self.writer.flush().await?;
+                }
                 () = self.watcher.changed() => {}
                 () = auth.wait_revocation(self.revocations) => self.cancel_revoked().await?,
                 _ = notifications.tick(), if wants_notifications => {
@@ -183,7 +199,7 @@ impl<'a> WatchStream<'a> {
                 }
                 () = async { sleep(PROGRESS_RETRY_INTERVAL).await }, if is_progress_due => {}
             }
-            self.send_events().await?;
+            self.send_events(&mut requests).await?;
             self.notify_progress().await?;
             self.respond_progress().await?;
             self.writer.flush().await?;
@@ -348,13 +364,13 @@ impl<'a> WatchStream<'a> {
     }
 
     /// Runs one round of the watcher.
-    async fn send_events(&mut self) -> Result<(), CallError> {
+    async fn send_events(&mut self, requests: &mut Peekable<impl WatchRequests>) -> Result<(), CallError> {
         let handler = self.handler;
         let mut memory = EventMemory::default();
         self.watcher.start_round();
         while let Some((id, update)) = self
             .watcher
-            .next()
+            .next_unless(wait_for_create(requests))
             .await
             .map_err(|e| read_error(&handler.responder, e))?
         {
