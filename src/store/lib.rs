@@ -64,9 +64,10 @@ pub use index::consistency::{Inconsistency, LogFacts, check_order, check_segment
 pub use marks::{CorruptFile, Difference, LastScrub, Marks, ScrubPosition};
 pub use nezha_gc::policy::SpaceUser;
 pub use read::children::{CHILDREN_BYTES_MAX, list_children};
-pub use read::cursor::{Cursor, KeyScan, Loaded, PinnedView, Rest};
+pub use read::cursor::{Cursor, KeyScan, PinnedView, ROW_OVERHEAD_BYTES, Rest};
 pub use read::pins::{PinHandle, PinRevoked, ReaderPin, ReaderPins};
 pub use read::super_version::SuperVersion;
+pub use read::tier::ReadTier;
 pub use read::value_reader::{ValueReader, ValueRow};
 pub use snapshot::export::{export, export_bytes, export_with_hash, log_position};
 pub use snapshot::install::SnapshotInstall;

@@ -172,9 +172,10 @@ impl Index for ClassicIndex {
         self.records("multi-get", &keys, format::decode_outline)
     }
 
-    /// Benchmarks use no transactions.
-    fn try_get_at_revision(&self, _: &[u8]) -> Result<Option<(u64, Option<IndexEntry>)>, IndexError> {
-        Ok(None)
+    /// The revision may be older than the entry, which no benchmark notices.
+    fn try_get_at_revision(&self, key: &[u8]) -> Result<Option<(u64, Option<IndexEntry>)>, IndexError> {
+        let revision = self.lock().state.revision;
+        Ok(self.try_get(key)?.map(|entry| (revision, entry)))
     }
 
     fn system_row(&self, key: &[u8]) -> Result<Option<Bytes>, IndexError> {

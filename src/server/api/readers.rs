@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use nezha_api::errors::{self, CallError, Reason};
 use nezha_connection::memory::{Limit, Slot};
-use nezha_store::{PinRevoked, StoreReader};
+use nezha_store::index::IndexError;
+use nezha_store::{PinRevoked, ReadTier, StoreError, StoreReader};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tonic::Code;
@@ -14,7 +15,7 @@ use crate::node_state::Responder;
 
 /// Maximum number of threads in each pool; further reads wait in order.
 const THREADS_MAX: usize = 64;
-/// Maximum number of short scans that may be ready to run, per async worker. Each can take a few
+/// Maximum number of [steps](Steps) that may be ready to run, per async worker. Each can take a few
 /// milliseconds, and Raft's tasks queue behind them.
 const TURNS_PER_WORKER: usize = 4;
 
@@ -37,10 +38,67 @@ pub struct Readers {
     turns: Semaphore,
 }
 
-/// Permission to read one short scan from memory on the async worker. Drop it before waiting for anything.
-pub(crate) struct Turn<'a> {
+/// Permission to run one step on the async worker. Drop it before waiting for anything.
+struct Turn<'a> {
     _own: Slot,
     _shared: SemaphorePermit<'a>,
+}
+
+/// Runs the steps of a read of many keys: on the async worker while they find everything in memory, and on
+/// blocking threads from the first miss on.
+pub(crate) struct Steps {
+    readers: Arc<Readers>,
+    needs_thread: bool,
+    has_own_thread: bool,
+}
+
+impl Steps {
+    /// For a read that shares the pools, and ends at its deadline or when it loses its pin.
+    pub(crate) fn pooled(readers: &Arc<Readers>) -> Self {
+        Self {
+            readers: readers.clone(),
+            needs_thread: false,
+            has_own_thread: false,
+        }
+    }
+
+    /// For a scan, which has reserved its thread: its long steps must not delay gets.
+    pub(crate) fn reserved(readers: &Arc<Readers>) -> Self {
+        Self {
+            has_own_thread: true,
+            ..Self::pooled(readers)
+        }
+    }
+
+    /// Runs `step`, and returns `state` with its result. After `WouldBlock`, `step` runs again on a thread.
+    /// The thread continues if the client disconnects, so `state` must own the permits for what it reads.
+    pub(crate) async fn run<S: Send + 'static, T: Send + 'static>(
+        &mut self,
+        call: &CallContext,
+        mut state: S,
+        step: impl Fn(&mut S, ReadTier<'_>) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<(S, T), CallError> {
+        let readers = &self.readers;
+        let failed = |error| readers.responder.store_error(&error);
+        if !self.needs_thread
+            && let Some(_turn) = readers.turn(call).await
+        {
+            match step(&mut state, ReadTier::Memory) {
+                Err(StoreError::Index(IndexError::WouldBlock)) => {}
+                result => return Ok((state, result.map_err(failed)?)),
+            }
+        }
+        self.needs_thread = true;
+        let step = move |is_canceled: &dyn Fn() -> bool| {
+            step(&mut state, ReadTier::Disk(is_canceled)).map(|result| (state, result))
+        };
+        let result = if self.has_own_thread {
+            readers.run_reserved(step).await
+        } else {
+            readers.run_cancelable(call, step).await
+        };
+        result?.map_err(failed)
+    }
 }
 
 impl Readers {
@@ -56,12 +114,12 @@ impl Readers {
 
     /// Waits for a [`Turn`]. Returns `None` if the caller's connection or user already has its maximum of
     /// reads, so that a flood goes to the threads instead.
-    pub(crate) async fn turn(&self, call: &CallContext) -> Option<Turn<'_>> {
+    async fn turn(&self, call: &CallContext) -> Option<Turn<'_>> {
         let own = call
             .user_limits(self.store.system().auth())
             .try_acquire(Limit::Readers, 1)?;
         let shared = self.turns.acquire().await.ok()?;
-        // Without this, no two scans would ever compete for a turn, and all of them would be ready at once.
+        // Without this, no two steps would ever compete for a turn, and all of them would be ready at once.
         tokio::task::yield_now().await;
         Some(Turn {
             _own: own,
@@ -105,8 +163,7 @@ impl Readers {
         self.store.executor().spawn_blocking(read).await.map_err(failed)
     }
 
-    /// Like [`Readers::run_cancelable`], but outside of the pools, and without a deadline or a pin. For
-    /// scans, which have reserved their thread: their long steps must not delay gets.
+    /// Like [`Readers::run_cancelable`], but outside of the pools, and without a deadline or a pin.
     pub(crate) async fn run_reserved<T: Send + 'static>(
         &self,
         read: impl FnOnce(&dyn Fn() -> bool) -> T + Send + 'static,

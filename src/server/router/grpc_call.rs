@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::{FutureExt, Stream, TryFutureExt, TryStreamExt, stream};
+use futures::{FutureExt, Stream, StreamExt, TryFutureExt, TryStreamExt, stream};
 use http_body::Frame;
 use http_body_util::BodyExt;
 use nezha_api::MESSAGE_BYTES_MAX;
@@ -295,6 +295,12 @@ impl<A: Default> UnaryResponse for TxnReply<A> {
     fn into_response(self) -> tonic::Response<A> {
         match self {
             TxnReply::Whole(admitted) => admitted.into_response(),
+            TxnReply::Encoded(chunks, permit) => {
+                // The connection counts each chunk that it takes.
+                let release =
+                    move |chunk: &Bytes| permit.resize(permit.bytes().saturating_sub(chunk.len() as u64));
+                encoded_response(grpc_body(stream::iter(chunks).inspect(release).map(Ok)), false)
+            }
             TxnReply::Streamed(body) => encoded_response(body, true),
         }
     }

@@ -136,20 +136,25 @@ fn add_kv_methods(all: &mut Handlers<Services>) {
                     TxnReply::Whole(read) if read.0.kvs.len() == 1 && !is_converted => {
                         zero_copy_response(read, |range| &range.kvs[0].value)
                     }
-                    reply => reply.into_response(),
+                    reply => reply.decoded_if(is_converted).into_response(),
                 },
             )
         })
     });
     all.add(&methods::RANGE_STREAM, |services, call| {
-        call.unary(|request, call| async move {
+        let is_converted = call.is_converted();
+        call.unary(move |request, call| async move {
             let handler = |request, call| services.txn.range_stream(request, call);
-            serve_read(&services.gate, &methods::RANGE_STREAM, request, call, handler).await
+            let reply = serve_read(&services.gate, &methods::RANGE_STREAM, request, call, handler).await?;
+            Ok(reply.decoded_if(is_converted))
         })
     });
     all.self_admitting(&methods::IMPORT, import);
     all.add(&methods::TXN, |services, call| {
-        call.unary(|request, call| txn(services, request, call))
+        let is_converted = call.is_converted();
+        call.unary(move |request, call| async move {
+            Ok(txn(services, request, call).await?.decoded_if(is_converted))
+        })
     });
     all.self_admitting(&methods::COMPACT, compact);
     all.streamed(&methods::SCAN, |services, request, call| async move {

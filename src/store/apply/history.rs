@@ -327,7 +327,7 @@ fn trim(
 ) -> Result<(), IndexError> {
     while let (Some(next), Some(last)) = (changes.first(), changes.last()) {
         let block = reader.block(next.revision, &next.key)?;
-        let mut kept = block.to_vec();
+        let mut kept = block.clone();
         // The rest of the block must not change: each replica has its own block boundaries. (I11)
         for change in &mut kept {
             if (next.sort_key()..=last.sort_key()).contains(&change.sort_key()) {
@@ -338,7 +338,7 @@ fn trim(
             }
         }
         if kept != block {
-            writer.replace_block(bucket.first, block, kept);
+            writer.replace_block(bucket.first, &block, kept);
         }
     }
     Ok(())

@@ -16,6 +16,7 @@ mod tests;
 pub(crate) mod thread;
 mod txn;
 
+use crate::ReadTier;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -191,7 +192,7 @@ fn pin_for_response(super_version: &Arc<SuperVersion>, result: &mut CommandResul
     result.super_version = Some(super_version.clone());
     let reads = result.txn.range_reads();
     if reads.iter().any(|read| matches!(read, RangeRead::Pending(_))) {
-        result.view = Some(PinnedView::of(super_version.clone())?);
+        result.view = Some(PinnedView::of(super_version.clone(), ReadTier::DISK)?);
     }
     Ok(())
 }

@@ -170,10 +170,8 @@ fn relocate_history(
             };
             // Apply may have trimmed a compacted revision.
             if revision <= set.state.history.compacted {
-                let mut values = reader
-                    .block(revision, &relocation.key)?
-                    .iter()
-                    .flat_map(|change| &change.old);
+                let block = reader.block(revision, &relocation.key)?;
+                let mut values = block.iter().flat_map(|change| &change.old);
                 if !values.any(|old| old.location == ValueLocation::At(relocation.from)) {
                     continue;
                 }
@@ -185,7 +183,7 @@ fn relocate_history(
         let mut relocations = kept.into_iter().peekable();
         while let Some(&(bucket, revision, next)) = relocations.peek() {
             let block = reader.block(revision, &next.key)?;
-            let mut relocated = block.to_vec();
+            let mut relocated = block.clone();
             for old in relocated.iter_mut().flat_map(|change| &mut change.old) {
                 if let Some((.., relocation)) =
                     relocations.next_if(|(.., next)| old.location == ValueLocation::At(next.from))
@@ -199,7 +197,7 @@ fn relocate_history(
                 relocated != block,
                 "I6: a value of revision {revision} has moved during a gc job"
             );
-            writer.replace_block(bucket, block, relocated);
+            writer.replace_block(bucket, &block, relocated);
         }
         Ok(())
     })??;

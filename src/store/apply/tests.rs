@@ -347,7 +347,13 @@ fn a_transaction_with_outdated_values_is_refused() {
             vec![],
         );
         for request in [swap.clone(), keep.clone()] {
-            let prepared = prepare(request, &machine.node.store.reader().super_version(), &|| false).unwrap();
+            let prepared = prepare(
+                request,
+                &machine.node.store.reader().super_version(),
+                &mut RangeMemory::new(u64::MAX),
+                &|| false,
+            )
+            .unwrap();
             machine
                 .node
                 .command(Command::put(b"a", b"a long value, not inline"));

@@ -17,6 +17,8 @@
     reason = "rows must be in the order of their revisions"
 )]
 
+use std::ops::Range;
+
 use bytes::{Buf, Bytes};
 use prost::encoding::decode_varint;
 
@@ -89,32 +91,89 @@ pub(super) fn put_change(change: &PastChange, previous: Option<&PastChange>, blo
     }
 }
 
-/// Returns the changes of a block; `None` if it is invalid or empty. Their keys share the memory of the
-/// block.
-pub(super) fn decode_block(block: &Bytes) -> Option<Vec<PastChange>> {
-    let mut changes = Vec::new();
-    let mut rest = &block[..];
-    let mut revision = 0u64;
-    let mut time_ms = 0u64;
-    while !rest.is_empty() || changes.is_empty() {
-        let mut number = || decode_varint(&mut rest).ok();
-        revision = revision.wrapping_add(number()?);
-        time_ms = time_ms.wrapping_add(number()?);
-        let position = number()?;
-        let key_len = usize::try_from(number()?).ok()?;
-        let key = block.slice_ref(rest.split_off(..key_len)?);
-        let old = match rest.try_get_u32_le().ok()? as usize {
-            0 => None,
-            len => Some(decode_entry(rest.split_off(..len)?).ok()?),
+/// A block whose changes are decoded only on request, because most reads need one of about forty.
+#[derive(Default)]
+pub(super) struct Block {
+    bytes: Bytes,
+    changes: Vec<ChangeInBlock>,
+}
+
+/// A change whose key and old index entry are still ranges of its block.
+struct ChangeInBlock {
+    revision: u64,
+    time_ms: u64,
+    /// Twice the position, plus 1 for a delete.
+    position: u64,
+    key: Range<usize>,
+    old: Range<usize>,
+}
+
+impl Block {
+    /// Finds the changes in `bytes`; `None` if they are invalid or empty.
+    pub(super) fn parse(bytes: Bytes) -> Option<Block> {
+        let mut changes = Vec::with_capacity(64);
+        let mut rest = &bytes[..];
+        let skip = |rest: &mut &[u8], len: usize| {
+            let start = bytes.len() - rest.len();
+            rest.split_off(..len).map(|_| start..start + len)
         };
-        changes.push(PastChange {
-            revision,
-            key,
-            position: u32::try_from(position / 2).ok()?,
-            time_ms,
-            is_delete: position % 2 == 1,
-            old,
-        });
+        let mut revision = 0u64;
+        let mut time_ms = 0u64;
+        while !rest.is_empty() || changes.is_empty() {
+            let mut number = || decode_varint(&mut rest).ok();
+            revision = revision.wrapping_add(number()?);
+            time_ms = time_ms.wrapping_add(number()?);
+            let position = number()?;
+            let key_len = usize::try_from(number()?).ok()?;
+            let key = skip(&mut rest, key_len)?;
+            let old_len = rest.try_get_u32_le().ok()?;
+            changes.push(ChangeInBlock {
+                revision,
+                time_ms,
+                position,
+                key,
+                old: skip(&mut rest, old_len as usize)?,
+            });
+        }
+        Some(Block { bytes, changes })
     }
-    Some(changes)
+
+    /// Returns the number of changes.
+    pub(super) fn len(&self) -> usize {
+        self.changes.len()
+    }
+
+    /// Returns the revision and the key of a change; `None` beyond the last one.
+    pub(super) fn sort_key(&self, number: usize) -> Option<(u64, &[u8])> {
+        self.changes.get(number).map(|change| self.sort_key_of(change))
+    }
+
+    /// Returns the revision and the key of the last change.
+    pub(super) fn last(&self) -> Option<(u64, &[u8])> {
+        self.changes.last().map(|change| self.sort_key_of(change))
+    }
+
+    fn sort_key_of(&self, change: &ChangeInBlock) -> (u64, &[u8]) {
+        (change.revision, &self.bytes[change.key.clone()])
+    }
+
+    /// Returns the number of the first change at or after `sort_key`.
+    pub(super) fn seek(&self, sort_key: (u64, &[u8])) -> usize {
+        self.changes
+            .partition_point(|change| self.sort_key_of(change) < sort_key)
+    }
+
+    /// Decodes a change; `None` if it is invalid. Its key shares the memory of the block.
+    pub(super) fn decode(&self, number: usize) -> Option<PastChange> {
+        let change = self.changes.get(number)?;
+        let old = &self.bytes[change.old.clone()];
+        Some(PastChange {
+            revision: change.revision,
+            key: self.bytes.slice(change.key.clone()),
+            position: u32::try_from(change.position / 2).ok()?,
+            time_ms: change.time_ms,
+            is_delete: change.position % 2 == 1,
+            old: (!old.is_empty()).then(|| decode_entry(old)).transpose().ok()?,
+        })
+    }
 }

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use super::format::Block;
 use super::{PastChange, SHORTCUT_INTERVAL, format};
 use crate::index::{HistoryState, IndexEntry, IndexError, IndexView};
 
@@ -12,8 +13,8 @@ use crate::index::{HistoryState, IndexEntry, IndexError, IndexView};
 pub struct HistoryReader<'a> {
     pub(super) view: &'a dyn IndexView,
     pub(super) state: &'a HistoryState,
-    /// The last decoded block. The next lookup often needs it again.
-    block: Vec<PastChange>,
+    /// The last block that was read. The next lookup often needs it again.
+    block: Block,
     pub(super) is_canceled: &'a dyn Fn() -> bool,
 }
 
@@ -28,9 +29,10 @@ pub struct KeyVersion {
     pub entry: Option<IndexEntry>,
 }
 
-/// Returns the lowest row after the block that ends with `last`.
-fn row_after(last: &PastChange) -> Vec<u8> {
-    [format::block_key(last.revision, &last.key), vec![0]].concat()
+/// Returns the lowest row after `block`; `None` if it is empty.
+fn row_after(block: &Block) -> Option<Vec<u8>> {
+    let (revision, key) = block.last()?;
+    Some([format::block_key(revision, key), vec![0]].concat())
 }
 
 impl<'a> HistoryReader<'a> {
@@ -39,7 +41,7 @@ impl<'a> HistoryReader<'a> {
         Self {
             view,
             state: &view.state().history,
-            block: Vec::new(),
+            block: Block::default(),
             is_canceled: &|| false,
         }
     }
@@ -112,21 +114,24 @@ impl<'a> HistoryReader<'a> {
     ) -> impl Iterator<Item = Result<PastChange, IndexError>> {
         let mut buckets = self.state.buckets_from(revisions.start);
         let mut next_row = format::block_key(revisions.start, key);
-        let mut block = Vec::<PastChange>::new().into_iter();
+        let mut block = Block::default();
+        let mut numbers = 0..0;
         std::iter::from_fn(move || {
             loop {
-                if let Some(change) = block.find(|change| change.sort_key() >= (revisions.start, key)) {
-                    return (change.revision < revisions.end).then_some(Ok(change));
+                let bucket = buckets.first()?.first;
+                if let Some(number) = numbers.next() {
+                    let (revision, _) = block.sort_key(number)?;
+                    return (revision < revisions.end).then(|| self.decode(&block, number));
                 }
-                let read = match self.seek_block(buckets.first()?.first, &next_row) {
+                block = match self.seek_block(bucket, &next_row) {
                     Ok(read) => read,
                     Err(error) => return Some(Err(error)),
                 };
-                match read.last() {
-                    Some(last) => next_row = row_after(last),
+                numbers = block.seek((revisions.start, key))..block.len();
+                match row_after(&block) {
+                    Some(row) => next_row = row,
                     None => buckets = &buckets[1..],
                 }
-                block = read.into_iter();
             }
         })
     }
@@ -142,19 +147,21 @@ impl<'a> HistoryReader<'a> {
         let bucket = self.state.bucket_of(revision);
         let bucket = bucket.ok_or_else(|| self.missing(revision))?;
         let from = (revision, start);
-        let bounds = self.block.first().zip(self.block.last());
-        if !bounds.is_some_and(|(first, last)| (first.sort_key()..=last.sort_key()).contains(&from)) {
+        let bounds = self.block.sort_key(0).zip(self.block.last());
+        if !bounds.is_some_and(|(first, last)| (first..=last).contains(&from)) {
             self.block = self.seek_block(bucket, &format::block_key(revision, start))?;
         }
         let mut changes = Vec::new();
-        while let Some(last) = self.block.last() {
-            for change in self.block.iter().skip_while(|change| change.sort_key() < from) {
-                if change.revision > revision || !is_in_range(&change.key) {
+        while let Some(next_row) = row_after(&self.block) {
+            let mut number = self.block.seek(from);
+            while let Some((changed, key)) = self.block.sort_key(number) {
+                if changed > revision || !is_in_range(key) {
                     return Ok(changes);
                 }
-                changes.push(change.clone());
+                changes.push(self.decode(&self.block, number)?);
+                number += 1;
             }
-            self.block = self.seek_block(bucket, &row_after(last))?;
+            self.block = self.seek_block(bucket, &next_row)?;
         }
         Ok(changes)
     }
@@ -203,19 +210,30 @@ impl<'a> HistoryReader<'a> {
     }
 
     /// Returns the block with the changes of `key` at `revision`.
-    pub fn block(&mut self, revision: u64, key: &[u8]) -> Result<&[PastChange], IndexError> {
-        let is_wanted = |change: &PastChange| change.sort_key() == (revision, key);
-        if !self.block.iter().any(is_wanted) {
-            let bucket = self
-                .state
-                .bucket_of(revision)
-                .ok_or_else(|| self.missing(revision))?;
-            self.block = self.seek_block(bucket, &format::block_key(revision, key))?;
-            if !self.block.iter().any(is_wanted) {
-                return Err(self.missing(revision));
-            }
+    pub fn block(&mut self, revision: u64, key: &[u8]) -> Result<Vec<PastChange>, IndexError> {
+        self.find(revision, key)?;
+        let numbers = 0..self.block.len();
+        numbers.map(|number| self.decode(&self.block, number)).collect()
+    }
+
+    /// Loads the block with the first change of `key` at `revision`, and returns the number of that change.
+    fn find(&mut self, revision: u64, key: &[u8]) -> Result<usize, IndexError> {
+        let find_in = |block: &Block| {
+            let number = block.seek((revision, key));
+            (block.sort_key(number) == Some((revision, key))).then_some(number)
+        };
+        if let Some(number) = find_in(&self.block) {
+            return Ok(number);
         }
-        Ok(&self.block)
+        let bucket = self.state.bucket_of(revision);
+        let bucket = bucket.ok_or_else(|| self.missing(revision))?;
+        self.block = self.seek_block(bucket, &format::block_key(revision, key))?;
+        find_in(&self.block).ok_or_else(|| self.missing(revision))
+    }
+
+    fn decode(&self, block: &Block, number: usize) -> Result<PastChange, IndexError> {
+        let invalid = || self.corruption("invalid change in the history".to_owned());
+        block.decode(number).ok_or_else(invalid)
     }
 
     /// Undoes the changes of `key` after `revision`. `buckets` ascend, and include all that have a later
@@ -275,8 +293,8 @@ impl<'a> HistoryReader<'a> {
 
     /// Returns the first change of `key` at `revision`.
     fn change(&mut self, revision: u64, key: &[u8]) -> Result<PastChange, IndexError> {
-        let block = self.block(revision, key)?;
-        Ok(block[block.partition_point(|change| change.sort_key() < (revision, key))].clone())
+        let number = self.find(revision, key)?;
+        self.decode(&self.block, number)
     }
 
     /// Returns the revision of the shortcut of `key` at or after `revision`; with `reverse`, at or before it.
@@ -304,12 +322,12 @@ impl<'a> HistoryReader<'a> {
     }
 
     /// Returns the block at or after `row`; empty at the end of the bucket.
-    fn seek_block(&self, bucket: u64, row: &[u8]) -> Result<Vec<PastChange>, IndexError> {
+    fn seek_block(&self, bucket: u64, row: &[u8]) -> Result<Block, IndexError> {
         match self.view.seek_history(bucket, row, false)? {
             Some((row, block)) if row.first() == Some(&format::BLOCK) => {
-                format::decode_block(&block).ok_or_else(|| self.invalid(bucket))
+                Block::parse(block).ok_or_else(|| self.invalid(bucket))
             }
-            _ => Ok(Vec::new()),
+            _ => Ok(Block::default()),
         }
     }
 

@@ -86,7 +86,13 @@ impl HistoryStore {
             success,
             ..TxnRequest::default()
         };
-        txn::prepare(request, &self.node.store.reader().super_version(), &|| false).unwrap()
+        txn::prepare(
+            request,
+            &self.node.store.reader().super_version(),
+            &mut RangeMemory::new(u64::MAX),
+            &|| false,
+        )
+        .unwrap()
     }
 
     fn txn(&mut self, operations: Vec<Op>) {
@@ -121,7 +127,7 @@ impl HistoryStore {
             &self.node.store.reader().super_version(),
             &self.counts,
             RangeMemory::new(u64::MAX),
-            &|| false,
+            crate::ReadTier::DISK,
         );
         match read.unwrap()?.txn.operations.remove(0) {
             OperationResult::Range {
@@ -378,7 +384,7 @@ fn pages_read_each_key_only_a_few_times_during_writes() {
             &store.node.store.reader().super_version(),
             &store.counts,
             RangeMemory::new(u64::MAX),
-            &count_read,
+            crate::ReadTier::Disk(&count_read),
         )
         .unwrap()
         .unwrap();
@@ -583,6 +589,7 @@ fn rows_have_the_documented_bytes() {
         (4, Bytes::from_static(b"\0\0\0\0\0\0\0\0\x05a\0"), block.clone()),
     ];
     assert_eq!(writer.take(&mut BTreeMap::new()).rows, rows.to_vec().into());
-    assert_eq!(format::decode_block(&block), Some(vec![change]));
-    assert!((0..block.len()).all(|len| format::decode_block(&block.slice(..len)).is_none()));
+    let parsed = format::Block::parse(block.clone()).unwrap();
+    assert_eq!((parsed.len(), parsed.decode(0)), (1, Some(change)));
+    assert!((0..block.len()).all(|len| format::Block::parse(block.slice(..len)).is_none()));
 }

@@ -98,6 +98,13 @@ impl IndexView for Image {
         Ok(())
     }
 
+    fn get_nonblocking(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError> {
+        if self.state.revision.is_multiple_of(3) {
+            return Err(IndexError::WouldBlock);
+        }
+        self.get(key)
+    }
+
     /// Fails after the first key at every third revision, so that tests also continue a scan on a thread.
     fn scan_nonblocking(
         &self,

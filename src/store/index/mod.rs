@@ -50,6 +50,8 @@ pub use rocks::{RocksIndex, RocksOptions, block_cache, memory_only_reads};
 
 /// Maximum key size in bytes.
 pub const KEY_BYTES_MAX: u64 = 8 << 10;
+/// Size of the largest uncompressed value that an async worker reads, in bytes.
+const WORKER_VALUE_BYTES_MAX: usize = 1 << 20;
 
 /// First id of a value segment. The high bit distinguishes value segments from log segments.
 pub const FIRST_VALUE_SEGMENT: u64 = (1 << 63) | 1;
@@ -109,10 +111,24 @@ impl IndexEntry {
         record_len(key.len(), self.stored_len())
     }
 
-    /// Whether decompressing the value would take too long for an async worker.
-    pub(crate) fn is_slow_to_decompress(&self) -> bool {
-        let is_compressed = matches!(self.location, ValueLocation::At(at) if at.is_compressed());
-        is_compressed && self.original_len() > NONBLOCKING_BYTES_MAX
+    fn is_compressed(&self) -> bool {
+        matches!(self.location, ValueLocation::At(at) if at.is_compressed())
+    }
+
+    /// Returns the memory that reading the value takes, in bytes. A compressed one exists in both forms.
+    pub fn read_bytes(&self) -> u64 {
+        let stored_len = if self.is_compressed() {
+            self.stored_len()
+        } else {
+            0
+        };
+        (self.original_len() + stored_len) as u64
+    }
+
+    /// Whether reading the value would take too long for an async worker, even from memory.
+    pub(crate) fn is_slow_to_read(&self) -> bool {
+        let len = self.original_len();
+        len > WORKER_VALUE_BYTES_MAX || self.is_compressed() && len > NONBLOCKING_BYTES_MAX
     }
 
     /// Whether `record` is an intact copy of the record that this entry of `key` points to.
@@ -452,13 +468,18 @@ pub enum IndexError {
     },
 }
 
-/// A consistent state of an index. Blocking: every method except `state` and `scan_nonblocking`.
+/// A consistent state of an index. Blocking: every method except `state` and the nonblocking ones.
 pub trait IndexView: Send + Sync {
     /// Returns the applied state of the view.
     fn state(&self) -> &AppliedState;
 
     /// Returns the entry of `key`.
     fn get(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError>;
+
+    /// Like [`get`](Self::get), but fails with `WouldBlock` if the entry is not in memory.
+    fn get_nonblocking(&self, _key: &[u8]) -> Result<Option<IndexEntry>, IndexError> {
+        Err(IndexError::WouldBlock)
+    }
 
     /// Visits the keys of `range` with their entries, until `visit` breaks.
     fn scan(
@@ -471,9 +492,11 @@ pub trait IndexView: Send + Sync {
     /// follows many deleted ones. The keys visited until then are valid.
     fn scan_nonblocking(
         &self,
-        range: &ScanRange,
-        visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
-    ) -> Result<(), IndexError>;
+        _range: &ScanRange,
+        _visit: &mut dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()>,
+    ) -> Result<(), IndexError> {
+        Err(IndexError::WouldBlock)
+    }
 
     /// Like [`scan`](Self::scan), but evicts nothing from the cache. For the pages of a long walk.
     fn scan_uncached(
@@ -520,8 +543,8 @@ pub trait Index: Send + Sync {
 
     /// Returns the revision of the store and the entry that `key` has at this revision.
     ///
-    /// Never blocks: `None` if the entry is not in memory or if a commit is running. Use [`Index::view`]
-    /// then.
+    /// Never blocks: `None` if the entry is not in memory or if a running commit may have changed it. Use
+    /// [`Index::view`] then.
     fn try_get_at_revision(&self, key: &[u8]) -> Result<Option<(u64, Option<IndexEntry>)>, IndexError>;
 
     /// Returns the calls that never block; `None` if the engine has none, or if [`Index::check_space`] must

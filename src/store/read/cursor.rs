@@ -1,9 +1,8 @@
-//! Reads a large key range piece by piece, for scans, large range requests and `RangeStream`.
+//! Reads many keys with their values, for scans, ranges, batch gets and the responses to transactions.
 //!
-//! A cursor occupies a thread only while it reads a piece. Its memory is bounded by [`BATCH_KEYS_MAX`] index
-//! entries plus a [`ValueReader`], which reads values ahead, but never beyond the scan's limits.
-//!
-//! A short scan needs no thread at all if [`Cursor::try_load`] finds its rows in memory.
+//! A cursor occupies a thread only while it reads a row, and none if the row is in memory. Its own memory is
+//! bounded by [`BATCH_KEYS_MAX`] index entries plus a [`ValueReader`], which reads values ahead, but never
+//! beyond the scan's limits.
 
 use std::collections::VecDeque;
 use std::ops::{Bound, ControlFlow};
@@ -13,7 +12,8 @@ use bytes::Bytes;
 use nezha_api::etcd::KeyValue;
 
 use super::super_version::SuperVersion;
-use super::value_reader::{SHORT_ROWS_MAX, ValueReader};
+use super::tier::ReadTier;
+use super::value_reader::ValueReader;
 use crate::error::StoreError;
 use crate::history::HistoryReader;
 use crate::index::{IndexEntry, IndexError, IndexView, ScanRange, ValueLocation};
@@ -23,9 +23,8 @@ const BATCH_KEYS_MAX: usize = 2048;
 /// Maximum size of these keys and of their inline values, in bytes.
 const BATCH_BYTES_MAX: u64 = 1 << 20;
 /// Upper bound of the bytes that a message adds to a key and its value.
-const ROW_OVERHEAD_BYTES: u64 = 64;
+pub const ROW_OVERHEAD_BYTES: u64 = 64;
 
-type Visitor<'a> = dyn FnMut(Bytes, IndexEntry) -> ControlFlow<()> + 'a;
 type BorrowedView<'a> = Box<dyn IndexView + 'a>;
 
 self_cell::self_cell!(
@@ -40,14 +39,10 @@ self_cell::self_cell!(
 
 impl PinnedView {
     /// Pins the current state of the index of `super_version`.
-    pub fn of(super_version: Arc<SuperVersion>) -> Result<Self, IndexError> {
-        Self::try_new(super_version, |super_version| super_version.index().view())
-    }
-
-    /// Like [`PinnedView::of`], but fails with `WouldBlock` instead of waiting for the disk.
-    pub fn of_nonblocking(super_version: Arc<SuperVersion>) -> Result<Self, IndexError> {
-        Self::try_new(super_version, |super_version| {
-            super_version.index().view_nonblocking()
+    pub fn of(super_version: Arc<SuperVersion>, tier: ReadTier<'_>) -> Result<Self, IndexError> {
+        Self::try_new(super_version, |super_version| match tier {
+            ReadTier::Memory => super_version.index().view_nonblocking(),
+            ReadTier::Disk(_) => super_version.index().view(),
         })
     }
 
@@ -76,13 +71,13 @@ pub struct KeyScan {
     pub bytes_left: u64,
 }
 
-/// What follows a piece.
+/// What follows the rows that a cursor has returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rest {
     /// More rows.
     Rows {
-        /// Length of the value of the next row.
-        value_len: u64,
+        /// Memory for reading the value of the next row.
+        value_bytes: u64,
     },
     /// A limit of the scan is reached, and more rows exist.
     BeyondLimit,
@@ -91,53 +86,19 @@ pub enum Rest {
 }
 
 /// A position in a range of keys.
+///
+/// A call with [`ReadTier::Memory`] may fail with `WouldBlock`. It loses no row, but all further calls must
+/// be allowed to block.
 pub struct Cursor {
     /// Keys whose values were not requested yet.
     keys: VecDeque<(Bytes, IndexEntry)>,
     /// `None` if `keys` has all remaining ones.
     scan: Option<KeyScan>,
-    values: Values,
+    /// Keys move to the reader, which returns them with their values. `None` if the rows have no values.
+    values: Option<ValueReader>,
+    /// Upper bound of the encoded size of all rows that the scan has taken from the index.
+    scanned_bytes: u64,
     end: Rest,
-}
-
-/// Where a cursor takes its values from.
-enum Values {
-    /// The rows have no values.
-    Omitted,
-    /// Keys move to the reader, which returns them with their values.
-    Reader(ValueReader),
-    /// The value of each remaining key.
-    Loaded(std::vec::IntoIter<Bytes>),
-}
-
-/// The rows that [`Cursor::try_load`] has found in memory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Loaded {
-    /// Upper bound of their encoded size, in bytes.
-    pub bytes: u64,
-    /// What follows them; never [`Rest::Rows`].
-    pub rest: Rest,
-}
-
-/// The original lengths of a key and its value.
-struct RowLengths {
-    key_len: u64,
-    /// 0 if the cursor reads no values.
-    value_len: u64,
-}
-
-impl RowLengths {
-    fn of(key: &Bytes, entry: &IndexEntry, has_value: bool) -> Self {
-        Self {
-            key_len: key.len() as u64,
-            value_len: if has_value { entry.original_len() as u64 } else { 0 },
-        }
-    }
-
-    /// Returns an upper bound of the row's size in a message.
-    fn message_bytes(&self) -> u64 {
-        self.key_len + self.value_len + ROW_OVERHEAD_BYTES
-    }
 }
 
 impl Cursor {
@@ -146,9 +107,8 @@ impl Cursor {
         Self {
             keys: keys.into(),
             scan: None,
-            values: values
-                .map(ValueReader::new)
-                .map_or(Values::Omitted, Values::Reader),
+            values: values.map(ValueReader::new),
+            scanned_bytes: 0,
             end: Rest::Nothing,
         }
     }
@@ -156,9 +116,7 @@ impl Cursor {
     /// Like [`Cursor::over`], for the gets of a transaction. Their reads do not count as a scan.
     pub fn over_gets(keys: Vec<(Bytes, IndexEntry)>, values: Option<Arc<SuperVersion>>) -> Self {
         Self {
-            values: values
-                .map(ValueReader::for_gets)
-                .map_or(Values::Omitted, Values::Reader),
+            values: values.map(ValueReader::for_gets),
             ..Self::over(keys, None)
         }
     }
@@ -172,168 +130,100 @@ impl Cursor {
         }
     }
 
-    /// Reads all rows ahead if they are few, in memory and at most `bytes_max` together, so that
-    /// [`Cursor::read_piece`] will not block. Otherwise it returns `None`, and keeps the keys that it has
-    /// found. Call it only before the first piece.
+    /// Returns the next row, unless there is none or it may take more than `bytes_max` in a message. Also
+    /// returns the original length of the value, even if the cursor reads no values.
     ///
-    /// Never blocks.
-    pub fn try_load(&mut self, bytes_max: u64) -> Result<Option<Loaded>, StoreError> {
-        let has_values = self.has_values();
-        let row_bytes =
-            |key: &Bytes, entry: &IndexEntry| RowLengths::of(key, entry, has_values).message_bytes();
-        let taken = self.take_keys(
-            SHORT_ROWS_MAX,
-            bytes_max,
-            row_bytes,
-            |view, range, revision, visit| {
-                if revision < view.state().revision {
-                    return Err(IndexError::WouldBlock);
-                }
-                view.scan_nonblocking(range, visit)
-            },
-        );
-        match taken {
-            Err(IndexError::WouldBlock) => return Ok(None),
-            taken => taken?,
-        }
-        let bytes = self.keys.iter().map(|(key, entry)| row_bytes(key, entry)).sum();
-        if !self.has_all_keys() || bytes > bytes_max {
-            return Ok(None);
-        }
-        if let Values::Reader(reader) = &self.values {
-            let Some(values) = reader.try_read_all(self.keys.make_contiguous()) else {
-                return Ok(None);
-            };
-            self.values = Values::Loaded(values.into_iter());
-        }
-        Ok(Some(Loaded {
-            bytes,
-            rest: self.end,
-        }))
-    }
-
-    /// Passes the next rows to `add` while they fit into `bytes_max` together, and at least one. `add` also
-    /// receives the original length of the value, even if the cursor reads no values.
-    ///
-    /// Errors: as [`ValueReader::pop_value`]; `Canceled`. Blocking.
-    pub fn read_piece(
+    /// Errors: as [`ValueReader::pop_value`]; `Canceled`.
+    pub fn next_row(
         &mut self,
         bytes_max: u64,
-        is_canceled: &dyn Fn() -> bool,
-        mut add: impl FnMut(KeyValue, u64),
-    ) -> Result<Rest, StoreError> {
-        let mut bytes = 0;
-        while let Some(next) = self.peek(is_canceled)? {
-            let is_first = bytes == 0;
-            bytes += next.message_bytes();
-            if bytes > bytes_max && !is_first {
-                return Ok(Rest::Rows {
-                    value_len: next.value_len,
-                });
-            }
+        tier: ReadTier<'_>,
+    ) -> Result<Option<(KeyValue, u64)>, StoreError> {
+        let has_values = self.values.is_some();
+        let fits = |key: &Bytes, entry: &IndexEntry| {
+            row_bytes(key, entry, has_values) + ROW_OVERHEAD_BYTES <= bytes_max
+        };
+        while self.peek(tier, fits)? == Some(true) {
             let row = match &mut self.values {
-                Values::Omitted => self.keys.pop_front().zip(Some(Bytes::new())),
-                Values::Loaded(values) => self.keys.pop_front().zip(values.next()),
-                Values::Reader(reader) => reader
-                    .pop_value()?
+                None => self.keys.pop_front().zip(Some(Bytes::new())),
+                Some(reader) => reader
+                    .pop_value_in(tier)?
                     .map(|(row, value)| ((row.key, row.entry), value)),
             };
-            let ((key, entry), value) = row.expect("the row was peeked");
-            add(entry.key_value(key, value), entry.original_len() as u64);
+            // Otherwise the reader needs more keys to prefetch.
+            if let Some(((key, entry), value)) = row {
+                return Ok(Some((entry.key_value(key, value), entry.original_len() as u64)));
+            }
         }
-        Ok(self.end)
+        Ok(None)
     }
 
-    /// Returns what follows, so that the caller can reserve memory for a long value. Blocking.
-    pub fn rest(&mut self, is_canceled: &dyn Fn() -> bool) -> Result<Rest, StoreError> {
-        Ok(self
-            .peek(is_canceled)?
-            .map_or(self.end, |RowLengths { value_len, .. }| Rest::Rows { value_len }))
+    /// Returns what follows, so that the caller can reserve memory for a long value.
+    pub fn rest(&mut self, tier: ReadTier<'_>) -> Result<Rest, StoreError> {
+        let has_values = self.values.is_some();
+        let rest = self.peek(tier, |_, entry| Rest::Rows {
+            value_bytes: if has_values { entry.read_bytes() } else { 0 },
+        });
+        Ok(rest?.unwrap_or(self.end))
     }
 
-    /// Returns the lengths of the next key and of its value.
-    fn peek(&mut self, is_canceled: &dyn Fn() -> bool) -> Result<Option<RowLengths>, IndexError> {
-        let has_values = self.has_values();
-        let lengths = |(key, entry): (&Bytes, &IndexEntry)| RowLengths::of(key, entry, has_values);
+    /// Returns an upper bound of the encoded size of all rows of a scan, once it has found its last key.
+    pub fn total_bytes(&self) -> Option<u64> {
+        self.scan.is_none().then_some(self.scanned_bytes)
+    }
+
+    /// Passes the next key and its index entry to `inspect`; `None` at the end.
+    fn peek<T>(
+        &mut self,
+        tier: ReadTier<'_>,
+        inspect: impl Fn(&Bytes, &IndexEntry) -> T,
+    ) -> Result<Option<T>, IndexError> {
         loop {
-            if let Values::Reader(reader) = &mut self.values
-                && let Some(row) = reader.peek()
-            {
-                return Ok(Some(lengths(row)));
+            if let Some((key, entry)) = self.values.as_mut().and_then(ValueReader::peek) {
+                return Ok(Some(inspect(key, entry)));
             }
             if self.keys.is_empty() {
-                self.read_keys(is_canceled)?;
+                self.take_keys(tier)?;
             }
-            let Values::Reader(reader) = &mut self.values else {
-                return Ok(self.keys.front().map(|(key, entry)| lengths((key, entry))));
+            let Some(reader) = &mut self.values else {
+                return Ok(self.keys.front().map(|(key, entry)| inspect(key, entry)));
             };
             let Some((key, entry)) = self.keys.pop_front() else {
                 reader.submit();
-                return Ok(reader.peek().map(lengths));
+                return Ok(reader.peek().map(|(key, entry)| inspect(key, entry)));
             };
             reader.push(key, entry);
         }
     }
 
-    /// Whether the cursor has taken all its keys from the index.
-    pub fn has_all_keys(&self) -> bool {
-        self.scan.is_none()
-    }
-
-    fn has_values(&self) -> bool {
-        !matches!(self.values, Values::Omitted)
-    }
-
-    /// Takes the next batch of keys from the index, without reading their values. Blocking.
-    pub fn read_keys(&mut self, is_canceled: &dyn Fn() -> bool) -> Result<(), IndexError> {
-        let held_bytes = |key: &Bytes, entry: &IndexEntry| match &entry.location {
-            ValueLocation::Inline(value) => (key.len() + value.len()) as u64,
-            ValueLocation::At(_) => key.len() as u64,
-        };
-        self.take_keys(
-            BATCH_KEYS_MAX,
-            BATCH_BYTES_MAX,
-            held_bytes,
-            |view, range, revision, visit| {
-                HistoryReader::new(view)
-                    .cancelable(is_canceled)
-                    .scan(range, revision, visit)
-            },
-        )
-    }
-
-    /// Takes keys from `scan_index` until the cursor holds `keys_max` of them, or their `size` adds up to
-    /// `bytes_max`. After an error, the scan can continue with the next key.
-    fn take_keys(
-        &mut self,
-        keys_max: usize,
-        bytes_max: u64,
-        size: impl Fn(&Bytes, &IndexEntry) -> u64,
-        scan_index: impl FnOnce(&dyn IndexView, &ScanRange, u64, &mut Visitor<'_>) -> Result<(), IndexError>,
-    ) -> Result<(), IndexError> {
+    /// Takes the next batch of keys from the index. After an error, the scan can continue with the next key.
+    fn take_keys(&mut self, tier: ReadTier<'_>) -> Result<(), IndexError> {
         let Some(mut scan) = self.scan.take() else {
             return Ok(());
         };
-        let has_values = self.has_values();
-        let mut bytes: u64 = self.keys.iter().map(|(key, entry)| size(key, entry)).sum();
+        let mut held_bytes = 0;
         let mut is_full = false;
         let mut visit = |key: Bytes, entry: IndexEntry| {
             if scan.rows_left == 0 || scan.bytes_left == 0 {
                 self.end = Rest::BeyondLimit;
                 return ControlFlow::Break(());
             }
-            is_full = self.keys.len() >= keys_max || bytes >= bytes_max;
+            is_full = self.keys.len() >= BATCH_KEYS_MAX || held_bytes >= BATCH_BYTES_MAX;
             if is_full {
                 return ControlFlow::Break(());
             }
-            let RowLengths { key_len, value_len } = RowLengths::of(&key, &entry, has_values);
+            let bytes = row_bytes(&key, &entry, self.values.is_some());
             scan.rows_left -= 1;
-            scan.bytes_left = scan.bytes_left.saturating_sub(key_len + value_len);
-            bytes += size(&key, &entry);
+            scan.bytes_left = scan.bytes_left.saturating_sub(bytes);
+            self.scanned_bytes += bytes + ROW_OVERHEAD_BYTES;
+            held_bytes += row_bytes(&key, &entry, matches!(entry.location, ValueLocation::Inline(_)));
             self.keys.push_back((key, entry));
             ControlFlow::Continue(())
         };
-        let result = scan_index(scan.view.view(), &scan.range, scan.revision, &mut visit);
+        let result = tier.with_view(scan.view.view(), |view| {
+            let mut reader = HistoryReader::new(view).cancelable(tier.is_canceled());
+            reader.scan(&scan.range, scan.revision, &mut visit)
+        });
         if is_full || result.is_err() {
             if let Some((last, _)) = self.keys.back() {
                 let ScanRange { start, end, reverse } = &mut scan.range;
@@ -343,6 +233,11 @@ impl Cursor {
         }
         result
     }
+}
+
+/// Returns the size of a key, and of its original value if the row has it.
+fn row_bytes(key: &Bytes, entry: &IndexEntry, has_value: bool) -> u64 {
+    (key.len() + if has_value { entry.original_len() } else { 0 }) as u64
 }
 
 #[cfg(test)]
@@ -380,7 +275,9 @@ mod tests {
             cases.into_iter().flat_map(|case| [(case, false), (case, true)])
         {
             let scan = KeyScan {
-                view: Arc::new(PinnedView::of(fixture.store.reader().super_version()).unwrap()),
+                view: Arc::new(
+                    PinnedView::of(fixture.store.reader().super_version(), ReadTier::DISK).unwrap(),
+                ),
                 revision: all + 1,
                 range: ScanRange {
                     reverse,
@@ -391,11 +288,8 @@ mod tests {
             };
             let mut cursor = Cursor::scan(scan, false);
             let mut values = Vec::new();
-            let mut rest = Rest::Rows { value_len: 0 };
-            while let Rest::Rows { .. } = rest {
-                rest = cursor
-                    .read_piece(1000, &|| false, |row, _| values.push(row.value))
-                    .unwrap();
+            while let Some((row, _)) = cursor.next_row(u64::MAX, ReadTier::DISK).unwrap() {
+                values.push(row.value);
             }
             let mut expected = keys.clone();
             if reverse {
@@ -405,7 +299,7 @@ mod tests {
                 values == expected[..count as usize],
                 "{count} rows, reverse: {reverse}"
             );
-            assert_eq!(rest, end);
+            assert_eq!(cursor.rest(ReadTier::DISK).unwrap(), end);
         }
     }
 }

@@ -5,4 +5,5 @@ pub mod cursor;
 pub mod pins;
 pub(crate) mod scan_credit;
 pub mod super_version;
+pub mod tier;
 pub mod value_reader;

@@ -206,13 +206,13 @@ impl SuperVersion {
     }
 
     /// Like [`SuperVersion::read`], but never blocks: `None` if the value is not in memory or is corrupt, if
-    /// its file is not open, or if it would take long to decompress.
+    /// its file is not open, or if it would take long to copy or decompress.
     pub fn try_read(&self, entry: &IndexEntry, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         let at = match &entry.location {
             ValueLocation::Inline(value) => return Ok(Some(value.clone())),
             ValueLocation::At(at) => *at,
         };
-        if entry.is_slow_to_decompress() {
+        if entry.is_slow_to_read() {
             return Ok(None);
         }
         let log_index = entry.log_index;

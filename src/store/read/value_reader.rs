@@ -13,12 +13,10 @@
 //! is popped. Rows share the buffer of the read that returned them. These limits count stored bytes, because
 //! a value is decompressed only when it is popped.
 //!
-//! A short scan whose values are all in memory needs none of this, and uses [`ValueReader::try_read_all`].
-//!
 //! The prototype of the paper "Nezha" (ICDE 2026) also scans its sorted file in sequence. The parallel
 //! prefetching of unsorted values comes from WiscKey (FAST 2016).
 
-mod cached;
+mod read_batch;
 mod read_plan;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -28,14 +26,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use nezha_gc::credit::ScanRead;
 use nezha_gc::plan::{LEVEL_BOTTOM, LEVEL_LOG};
-use nezha_vlog::{SegmentBytes, SegmentId, StoredValue};
+use nezha_vlog::{SegmentId, StoredValue};
 
-use super::super_version::{REMOTE_RECORDS_MAX, ReadRemote, SuperVersion};
+use super::super_version::SuperVersion;
+use super::tier::ReadTier;
 use crate::error::StoreError;
-use crate::index::{IndexEntry, ValueLocation};
-use read_plan::{CoalescedRead, ReadPlan, record_span};
-
-pub(crate) use cached::{SHORT_BYTES_MAX, SHORT_ROWS_MAX};
+use crate::index::{IndexEntry, IndexError, ValueLocation};
+use read_batch::{PendingRow, ReadBatch, RecordSource};
+use read_plan::CoalescedRead;
 
 /// Maximum bytes of records and keys in a batch.
 const BATCH_BYTES: u64 = 256 << 10;
@@ -152,7 +150,7 @@ impl ValueReader {
 
     /// Adds a row from the index of the SuperVersion.
     ///
-    /// Blocking: reads records that are in memory.
+    /// Blocking: only after a blocking `pop` has missed the page cache.
     pub fn push(&mut self, key: Bytes, entry: IndexEntry) {
         self.push_with_record(key, entry, None);
     }
@@ -182,7 +180,19 @@ impl ValueReader {
     ///
     /// Errors: also `Corruption` if the value cannot be decompressed.
     pub fn pop_value(&mut self) -> Result<Option<(ValueRow, Bytes)>, StoreError> {
-        let Some(row) = self.pop()? else {
+        self.pop_value_in(ReadTier::DISK)
+    }
+
+    /// Like [`ValueReader::pop_value`]. After `WouldBlock`, the row is still the next one, and all further
+    /// calls must be allowed to block.
+    pub(crate) fn pop_value_in(
+        &mut self,
+        tier: ReadTier<'_>,
+    ) -> Result<Option<(ValueRow, Bytes)>, StoreError> {
+        if self.peek().is_some_and(|(_, entry)| entry.is_slow_to_read()) {
+            tier.allow_blocking()?;
+        }
+        let Some(row) = self.pop_in(tier)? else {
             return Ok(None);
         };
         let value = self.super_version.original(&row.entry, row.stored_value())?;
@@ -193,21 +203,30 @@ impl ValueReader {
     /// submitted.
     ///
     /// Errors: as [`SuperVersion::read`]; the next call continues after the failed row.
-    /// Blocking: at most one read, unless the record is corrupt.
+    /// Blocking: at most one read from the disk, unless the record is corrupt.
     pub fn pop(&mut self) -> Result<Option<ValueRow>, StoreError> {
+        self.pop_in(ReadTier::DISK)
+    }
+
+    fn pop_in(&mut self, tier: ReadTier<'_>) -> Result<Option<ValueRow>, StoreError> {
+        if self.peek().is_some() && !self.submitted[0].is_started {
+            self.start_batch(0, tier)?;
+            self.prefetch_if_waiting();
+        }
         if self.peek().is_none() {
             return Ok(None);
         }
         let batch = &mut self.submitted[0];
         let super_version = &self.super_version;
         match self.kind {
-            ReadKind::Gets => super_version.count_as_get(|| batch.pop(super_version, false)),
-            kind => batch.pop(super_version, kind == ReadKind::Local),
+            ReadKind::Gets => super_version.count_as_get(|| batch.pop(super_version, false, tier)),
+            kind => batch.pop(super_version, kind == ReadKind::Local, tier),
         }
     }
 
-    /// Returns the key and the index entry of the row that `pop` would return.
-    pub fn peek(&mut self) -> Option<(&Bytes, &IndexEntry)> {
+    /// Returns the key and the index entry of the next row; `None` until more rows are pushed or submitted.
+    /// `pop` may still ask for more rows, if it finds that this one is not in memory.
+    pub(crate) fn peek(&mut self) -> Option<(&Bytes, &IndexEntry)> {
         self.drop_popped_batch();
         let first = self.submitted.front()?;
         let later = self.submitted.iter().skip(1);
@@ -222,7 +241,6 @@ impl ValueReader {
         }
     }
 
-    /// Submits the current batch: reads or prefetches its records.
     fn submit_batch(&mut self) {
         if !self.current.is_empty() {
             self.drop_popped_batch();
@@ -231,12 +249,28 @@ impl ValueReader {
                 read.is_sequential =
                     self.runs.entry(read.segment).or_default().extend(read) >= SEQUENTIAL_BYTES_MIN;
             }
-            // Behind other batches, a copy of records that are in memory would only take more memory.
-            batch.start(&self.super_version, self.submitted.is_empty());
-            self.earn_credit(&batch.reads);
             self.current_bytes = 0;
             self.submitted.push_back(batch);
+            self.prefetch_if_waiting();
         }
+    }
+
+    /// Gives the disk all submitted batches to work on, if one of them waits for it.
+    fn prefetch_if_waiting(&mut self) {
+        if self.submitted.iter().any(|batch| batch.is_waiting) {
+            for number in 1..self.submitted.len() {
+                if !self.submitted[number].is_started {
+                    self.start_batch(number, ReadTier::DISK).expect("it may block");
+                }
+            }
+        }
+    }
+
+    fn start_batch(&mut self, number: usize, tier: ReadTier<'_>) -> Result<(), IndexError> {
+        // Behind other batches, a copy of records that are in memory would only take more memory.
+        self.submitted[number].start(&self.super_version, number == 0, tier)?;
+        self.earn_credit(&self.submitted[number].reads);
+        Ok(())
     }
 
     /// Credits the segments with the reads of a scan's batch that sorting would have saved.
@@ -282,194 +316,6 @@ impl ReadRun {
         self.span.end = read.span.end;
         self.useful += read.useful;
         self.useful - read.useful
-    }
-}
-
-/// A row that was not popped yet.
-struct PendingRow {
-    key: Bytes,
-    entry: IndexEntry,
-    source: RecordSource,
-}
-
-/// Source of the record of a row.
-enum RecordSource {
-    /// A read of its own, or the index entry.
-    Single,
-    /// The coalesced read with this number, which was not executed yet.
-    Coalesced(usize),
-    /// Already read, but not verified.
-    Read(Bytes),
-}
-
-/// Rows whose records are read together.
-struct ReadBatch {
-    slots: VecDeque<PendingRow>,
-    popped: usize,
-    /// Numbers of the slots whose records coalesced reads return, in the order of the records on disk.
-    order: Vec<usize>,
-    reads: Vec<CoalescedRead>,
-    /// Whether it may wait for the disk, so that later batches must be prefetched first.
-    is_waiting: bool,
-    /// Length of its only record if that exceeds [`BATCH_BYTES`], and otherwise 0.
-    long_bytes: u64,
-    /// Responses of other members for corrupt records, by the number of their slot.
-    fetched: BTreeMap<usize, Option<Bytes>>,
-}
-
-impl ReadBatch {
-    /// Plans the reads.
-    fn plan(mut slots: Vec<PendingRow>) -> ReadBatch {
-        let first_bytes = slots[0].span().map_or(0, |(_, span)| span.end - span.start);
-        let ReadPlan { order, reads } = ReadPlan::new(slots.iter().map(PendingRow::span));
-        for (number, read) in reads.iter().enumerate() {
-            for &i in &order[read.slots.clone()] {
-                slots[i].source = RecordSource::Coalesced(number);
-            }
-        }
-        ReadBatch {
-            slots: slots.into(),
-            popped: 0,
-            fetched: BTreeMap::new(),
-            order,
-            is_waiting: false,
-            reads,
-            long_bytes: if first_bytes > BATCH_BYTES { first_bytes } else { 0 },
-        }
-    }
-
-    /// Prefetches the records. If the batch `is_next`, reads those that are in memory, except a long one.
-    fn start(&mut self, super_version: &SuperVersion, is_next: bool) {
-        if is_next && self.long_bytes > 0 {
-            self.is_waiting = !self.reads[0].is_sequential;
-            return;
-        }
-        let mut file = OpenSegment::default();
-        // A later batch is not read yet, so one byte stands for all of it. That byte is in the middle of a
-        // read, because the pages at both ends come into memory with other records.
-        let mut is_cold = None;
-        for number in 0..self.reads.len() {
-            if self.reads[number].is_sequential {
-                continue;
-            }
-            let CoalescedRead { segment, span, .. } = self.reads[number].clone();
-            let Some(bytes) = file.open(super_version, segment) else {
-                continue;
-            };
-            match is_next.then(|| bytes.try_read(span.clone())).flatten() {
-                Some(read) => self.set_read(number, &read),
-                None => {
-                    let middle = span.start.midpoint(span.end);
-                    let probe = || bytes.try_read(middle..middle + 1).is_none();
-                    self.reads[number].is_from_disk = is_next || *is_cold.get_or_insert_with(probe);
-                    bytes.prefetch(span);
-                    self.is_waiting = true;
-                }
-            }
-        }
-    }
-
-    /// Assigns the bytes of a coalesced read to its rows.
-    fn set_read(&mut self, number: usize, bytes: &Bytes) {
-        let read = &self.reads[number];
-        for at in read.slots.clone() {
-            // No row is popped before its read is executed.
-            let slot = &mut self.slots[self.order[at] - self.popped];
-            slot.source = RecordSource::Read(read.record(bytes, &slot.key, &slot.entry));
-        }
-    }
-
-    fn pop(&mut self, super_version: &SuperVersion, is_local: bool) -> Result<Option<ValueRow>, StoreError> {
-        if let Some(PendingRow {
-            source: RecordSource::Coalesced(number),
-            ..
-        }) = self.slots.front()
-        {
-            let number = *number;
-            let CoalescedRead { segment, span, .. } = self.reads[number].clone();
-            let read = if self.reads[number].is_sequential {
-                SegmentBytes::read_sequential
-            } else {
-                SegmentBytes::read
-            };
-            match super_version
-                .segment_reader(segment)
-                .and_then(|bytes| read(&bytes, span))
-            {
-                Some(read) => self.set_read(number, &read),
-                None => self.split_read(number),
-            }
-        }
-        let Some(PendingRow { key, entry, source }) = self.slots.pop_front() else {
-            return Ok(None);
-        };
-        self.popped += 1;
-        let record = match source {
-            RecordSource::Read(record) if entry.is_record(&key, &record) => Some(record),
-            // Inline values, single reads, and corrupt records: this read returns the error with file and
-            // offset.
-            _ => match super_version.read_record(&entry, &key) {
-                Err(error) if !is_local => {
-                    let fetch =
-                        |read: &ReadRemote| self.fetch(super_version, read, (key.clone(), entry.clone()));
-                    Some(super_version.read_remote(&key, error, fetch)?)
-                }
-                read => read?,
-            },
-        };
-        Ok(Some(ValueRow { key, entry, record }))
-    }
-
-    /// Returns the record of the last popped `row` from another member. Requests the next corrupt records of
-    /// the batch in the same round trip.
-    fn fetch(
-        &mut self,
-        super_version: &SuperVersion,
-        read: &ReadRemote,
-        row: (Bytes, IndexEntry),
-    ) -> Option<Bytes> {
-        let number = self.popped - 1;
-        if !self.fetched.contains_key(&number) {
-            let later = (self.popped..)
-                .zip(&self.slots)
-                .filter(|(_, slot)| super_version.read_record(&slot.entry, &slot.key).is_err())
-                .map(|(number, slot)| (number, (slot.key.clone(), slot.entry.clone())));
-            let corrupt = std::iter::once((number, row)).chain(later);
-            let (numbers, wanted): (Vec<_>, _) = corrupt.take(REMOTE_RECORDS_MAX).unzip();
-            self.fetched.extend(numbers.into_iter().zip(read(wanted)));
-        }
-        self.fetched.remove(&number)?
-    }
-
-    /// Replaces a failed read by one read per record, so that only the corrupt records fail.
-    fn split_read(&mut self, number: usize) {
-        for at in self.reads[number].slots.clone() {
-            self.slots[self.order[at] - self.popped].source = RecordSource::Single;
-        }
-    }
-}
-
-impl PendingRow {
-    /// Returns segment and byte range of the record; `None` if it is inline or read already.
-    fn span(&self) -> Option<(SegmentId, Range<u64>)> {
-        match self.source {
-            RecordSource::Read(_) => None,
-            _ => record_span(&self.key, &self.entry),
-        }
-    }
-}
-
-/// Caches the last opened segment.
-#[derive(Default)]
-struct OpenSegment(Option<(SegmentId, Option<SegmentBytes>)>);
-
-impl OpenSegment {
-    /// Opens a segment; `None` if that fails. A later read of a single record then returns the error.
-    fn open(&mut self, super_version: &SuperVersion, segment: SegmentId) -> Option<&SegmentBytes> {
-        if self.0.as_ref().is_none_or(|(open, _)| *open != segment) {
-            self.0 = Some((segment, super_version.segment_reader(segment)));
-        }
-        self.0.as_ref().and_then(|(_, bytes)| bytes.as_ref())
     }
 }
 

@@ -395,11 +395,18 @@ fn the_comparison_of_a_corrupt_value_fails() {
         compare,
         ..TxnRequest::default()
     };
-    let prepared = txn::prepare(request, &node.store.reader().super_version(), &|| false);
+    let prepared = txn::prepare(
+        request,
+        &node.store.reader().super_version(),
+        &mut txn::RangeMemory::new(u64::MAX),
+        &|| false,
+    );
     assert!(
         matches!(
             prepared,
-            Err(txn::PrepareError::Store(StoreError::Corruption { .. }))
+            Err(txn::PrepareError::Read(txn::RangeError::Store(
+                StoreError::Corruption { .. }
+            )))
         ),
         "{prepared:?}"
     );

@@ -155,7 +155,13 @@ impl Fixture {
     }
 
     pub fn txn(&mut self, request: TxnRequest) {
-        let prepared = txn::prepare(request, &self.store.reader().super_version(), &|| false).unwrap();
+        let prepared = txn::prepare(
+            request,
+            &self.store.reader().super_version(),
+            &mut txn::RangeMemory::new(u64::MAX),
+            &|| false,
+        )
+        .unwrap();
         self.command(command::txn(
             command::Author::default(),
             prepared.txn,

@@ -9,7 +9,7 @@ use nezha_api::etcd::{self, DeleteRangeRequest, RangeRequest};
 use nezha_api::log::operation::Operation;
 use nezha_api::log::{Compare, ComparedValues, Put, Txn};
 
-use super::{CommandError, PrepareError, Refusal, key_range};
+use super::{CommandError, RangeError, RangeMemory, Refusal, key_range};
 use crate::index::{IndexEntryMeta, IndexError, ScanItem, ScanRange};
 use crate::{StoreError, SuperVersion};
 
@@ -153,8 +153,9 @@ pub(super) fn compare_values(
     compare: &etcd::Compare,
     requested: &Bytes,
     state: &SuperVersion,
+    memory: &mut RangeMemory,
     is_canceled: &dyn Fn() -> bool,
-) -> Result<ComparedValues, PrepareError> {
+) -> Result<ComparedValues, RangeError> {
     let mut compared = ComparedValues {
         holds: true,
         keys: 0,
@@ -167,7 +168,7 @@ pub(super) fn compare_values(
             return ControlFlow::Continue(());
         };
         if is_canceled() {
-            failed = Err(PrepareError::Canceled);
+            failed = Err(RangeError::Canceled);
             return ControlFlow::Break(());
         }
         compared.keys += 1;
@@ -178,10 +179,10 @@ pub(super) fn compare_values(
         compared.mod_revision = compared.mod_revision.max(entry.mod_revision);
         // After the first difference, keys are only counted.
         if compared.holds {
-            match state.read(&entry, &key) {
-                Ok(value) => compared.holds = result_holds(compare.result, value.cmp(requested)),
+            match memory.while_reading(&entry, || Ok(state.read(&entry, &key)?.cmp(requested))) {
+                Ok(ordering) => compared.holds = result_holds(compare.result, ordering),
                 Err(error) => {
-                    failed = Err(error.into());
+                    failed = Err(error);
                     return ControlFlow::Break(());
                 }
             }

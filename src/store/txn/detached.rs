@@ -11,7 +11,7 @@ use super::range::{RangeError, RangeMemory};
 use super::result::{CommandResult, OperationResult, RangeRead, TxnResult, check_revision};
 use crate::index::{IndexEntry, ValueLocation};
 use crate::read::super_version::find_write;
-use crate::{PinnedView, StoreError, SuperVersion};
+use crate::{PinnedView, ReadTier, StoreError, SuperVersion};
 
 /// Memory of an operation, or of a key with its index entry, without the bytes of keys and values.
 const ITEM_BYTES: usize = 256;
@@ -97,7 +97,7 @@ impl DetachedResult {
         let files = self.details.as_ref().map(|details| details.files.as_ptr());
         let is_moved = files != Some(Arc::as_ptr(&current));
         let mut result = self.to_result();
-        let view = PinnedView::of(current.clone()).map_err(StoreError::from)?;
+        let view = PinnedView::of(current.clone(), ReadTier::DISK).map_err(StoreError::from)?;
         for read in result.txn.range_reads() {
             if let RangeRead::Pending(range) = read {
                 if range.request.revision == 0 {

@@ -26,7 +26,7 @@ pub use range::{
     Overlay, Pair, RANGES_BYTES_MAX, RangeError, RangeMemory, RangeResult, Visitor, collect_range,
     has_filters, key_range, pair_bytes, range_bytes_max, visit_range,
 };
-pub use read_only::{needs_only_its_keys, read, try_read_range};
+pub use read_only::read;
 pub use result::{
     CommandError, CommandResult, OperationResult, PrepareError, RangeRead, Refusal, TxnResult, check_revision,
 };

@@ -10,8 +10,9 @@ use nezha_vlog::format::BODY_LEN_MAX;
 use nezha_vlog::record_len;
 
 use super::compare::compare_values;
+use super::range::{RangeError, RangeMemory};
 use super::result::PrepareError;
-use crate::SuperVersion;
+use crate::{StoreError, SuperVersion};
 
 /// A transaction as in the log.
 #[derive(Debug, Clone, Default)]
@@ -22,16 +23,19 @@ pub struct PreparedTxn {
     pub values: Vec<(Bytes, Bytes)>,
 }
 
-/// Converts `txn`. The values come from `state`; apply detects if they have changed since.
+/// Converts `txn`. The values come from `state`; apply detects if they have changed since. `memory` counts
+/// each compared value while it is read, and the copied ones for good.
 ///
 /// Blocking: reads values if a comparison or `ignore_value` needs them, until `is_canceled` returns true.
 pub fn prepare(
     txn: TxnRequest,
     state: &SuperVersion,
+    memory: &mut RangeMemory,
     is_canceled: &dyn Fn() -> bool,
 ) -> Result<PreparedTxn, PrepareError> {
     let mut preparer = Preparer {
         state,
+        memory,
         is_canceled,
         values: Vec::new(),
         value_bytes: 0,
@@ -84,15 +88,16 @@ pub fn copied_keys(txn: &TxnRequest) -> Vec<Bytes> {
     keys
 }
 
-struct Preparer<'a> {
+struct Preparer<'a, 'm> {
     state: &'a SuperVersion,
+    memory: &'a mut RangeMemory<'m>,
     is_canceled: &'a dyn Fn() -> bool,
     values: Vec<(Bytes, Bytes)>,
     /// Size of the records of all puts.
     value_bytes: u64,
 }
 
-impl Preparer<'_> {
+impl Preparer<'_, '_> {
     fn txn(&mut self, txn: TxnRequest) -> Result<log::Txn, PrepareError> {
         let compare = txn.compare.into_iter().map(|compare| self.compare(compare));
         Ok(log::Txn {
@@ -120,9 +125,9 @@ impl Preparer<'_> {
         let mut value = put.value;
         let mut value_revision = None;
         if put.ignore_value {
-            let found = self.state.get(&put.key)?;
-            value_revision = Some(found.as_ref().map_or(0, |(entry, _)| entry.mod_revision));
-            value = found.map_or_else(Bytes::new, |(_, value)| value);
+            let (revision, current) = self.copy_value(&put.key)?;
+            value_revision = Some(revision);
+            value = current;
         }
         self.value_bytes += record_len(put.key.len(), value.len());
         if self.value_bytes > BODY_LEN_MAX {
@@ -137,6 +142,18 @@ impl Preparer<'_> {
             ignore_lease: put.ignore_lease,
             value_revision,
         })
+    }
+
+    /// Returns the revision and the value of `key`; 0 and an empty value if it does not exist.
+    fn copy_value(&mut self, key: &[u8]) -> Result<(u64, Bytes), RangeError> {
+        let Some(entry) = self.state.index().get(key).map_err(StoreError::from)? else {
+            return Ok((0, Bytes::new()));
+        };
+        let value = self
+            .memory
+            .while_reading(&entry, || self.state.read(&entry, key))?;
+        self.memory.add(value.len() as u64)?;
+        Ok((entry.mod_revision, value))
     }
 
     fn compare(&mut self, mut compare: etcd::Compare) -> Result<log::Compare, PrepareError> {
@@ -154,6 +171,7 @@ impl Preparer<'_> {
                 &compare,
                 &requested,
                 self.state,
+                self.memory,
                 self.is_canceled,
             )?);
         }

@@ -18,7 +18,7 @@ pub const RANGES_BYTES_MAX: u64 = 256 << 20;
 /// Memory that a selected key takes besides its bytes.
 const PAIR_BYTES: u64 = 128;
 
-/// Memory for the selected keys of a transaction.
+/// Memory for the keys that a transaction selects, and for the values that it sorts, compares or copies.
 pub struct RangeMemory<'a> {
     used: u64,
     /// Limit of the memory, in bytes.
@@ -45,7 +45,24 @@ impl<'a> RangeMemory<'a> {
         }
     }
 
-    fn add(&mut self, bytes: u64) -> Result<(), RangeError> {
+    /// Returns the bytes that are in use.
+    pub fn used(&self) -> u64 {
+        self.used
+    }
+
+    /// Runs `read`, and counts the value of `entry` meanwhile.
+    pub(super) fn while_reading<T>(
+        &mut self,
+        entry: &IndexEntry,
+        read: impl FnOnce() -> Result<T, StoreError>,
+    ) -> Result<T, RangeError> {
+        self.add(entry.read_bytes())?;
+        let read = read();
+        self.used -= entry.read_bytes();
+        Ok(read?)
+    }
+
+    pub(super) fn add(&mut self, bytes: u64) -> Result<(), RangeError> {
         self.used += bytes;
         if self.used > self.max {
             self.max = self.max.max((self.grow)(self.used));
@@ -154,11 +171,9 @@ pub fn collect_range(
             pair.1.location = ValueLocation::Inline(Bytes::new());
         }
         if sorts_values && inline(&pair.1).is_none() {
-            memory.add(pair_bytes(&pair) + pair.1.original_len() as u64)?;
-            pair.1.location = ValueLocation::Inline(value(&pair)?);
-        } else {
-            memory.add(pair_bytes(&pair))?;
+            pair.1.location = ValueLocation::Inline(memory.while_reading(&pair.1, || value(&pair))?);
         }
+        memory.add(pair_bytes(&pair))?;
         result.pairs.push(pair);
         // Sorts early and drops the keys beyond `limit`, to bound the memory. The sort is stable, so the
         // result stays the same.

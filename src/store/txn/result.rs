@@ -11,7 +11,7 @@ use super::auth_error::AuthError;
 use super::pending::PendingRange;
 use super::range::{Pair, RangeError, RangeMemory, RangeResult};
 use crate::index::{AppliedState, IndexError};
-use crate::{PinnedView, StoreError, SuperVersion};
+use crate::{PinnedView, SuperVersion};
 
 /// Result of a command. It has the results of its operations only if apply was asked for them.
 pub struct CommandResult {
@@ -253,10 +253,7 @@ pub enum PrepareError {
     /// It does not fit into a log entry.
     #[error("transaction too large: limit {BODY_LEN_MAX} bytes; split it")]
     TooLarge,
-    /// The caller no longer waits for the result.
-    #[error("the caller has disconnected")]
-    Canceled,
-    /// A value cannot be read.
+    /// A value cannot be read, or has no memory, or the caller no longer waits.
     #[error(transparent)]
-    Store(#[from] StoreError),
+    Read(#[from] RangeError),
 }

@@ -6,16 +6,14 @@ use std::time::{Duration, SystemTime};
 use nezha_api::errors::{self, CallError, Reason};
 use nezha_api::etcd::{CompactionRequest, CompactionResponse};
 use nezha_api::log::request::Request;
-use nezha_api::v1::{
-    self, GetRequest, RevisionAtRequest, RevisionAtResponse, VersionsRequest, VersionsResponse,
-};
-use nezha_connection::memory::{Admitted, Reply, UNCOUNTED_BYTES_MAX};
+use nezha_api::v1::{self, RevisionAtRequest, RevisionAtResponse, VersionsRequest, VersionsResponse};
+use nezha_connection::memory::{Admitted, Reply};
 use nezha_store::history::{HistoryReader, KeyVersion};
 use nezha_store::index::{IndexError, IndexView};
 use nezha_store::txn::check_revision;
 use nezha_store::{SuperVersion, command};
 
-use super::read::{KeyRead, metadata};
+use super::read::metadata;
 use super::{KvHandler, validate};
 use crate::gate::call_context::CallContext;
 use crate::gate::refusal::refusal_error;
@@ -25,32 +23,6 @@ const VERSIONS_MAX: usize = 256;
 const VERSIONS_BYTES: u64 = 32 << 10;
 
 impl KvHandler {
-    /// Reads one key at the revision of the request.
-    pub(super) async fn get_past(
-        &self,
-        request: GetRequest,
-        call: &CallContext,
-    ) -> Result<KeyRead, CallError> {
-        let key = request.key.clone();
-        let revision = request.revision;
-        let read = self.read_at(revision, call, move |view, revision| {
-            HistoryReader::new(view).get(&key, revision)
-        });
-        match read.await? {
-            (super_version, Some(entry)) => {
-                self.read_blocked(
-                    Some((super_version, entry)),
-                    request,
-                    revision,
-                    UNCOUNTED_BYTES_MAX,
-                    call,
-                )
-                .await
-            }
-            (_, None) => Ok(KeyRead::absent(revision)),
-        }
-    }
-
     /// Returns one page of the versions of a key, without their values.
     pub async fn versions(&self, request: VersionsRequest, call: CallContext) -> Reply<VersionsResponse> {
         validate::key(&request.key)?;

@@ -1,7 +1,7 @@
 //! Looks up keys whose part of the index is not in memory.
 //!
 //! Starting a thread for each key would cost more than reading a block from the page cache, so concurrent
-//! lookups from all connections share one blocking thread and one `multi_get`. When the disk is slow, the
+//! lookups from all connections share one blocking thread and one view. When the disk is slow, the
 //! batches shrink, so that more reads run in parallel.
 
 use std::sync::Arc;
@@ -11,8 +11,8 @@ use bytes::Bytes;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 
-use nezha_store::index::IndexEntry;
-use nezha_store::{StoreError, StoreReader, SuperVersion};
+use nezha_store::index::{IndexEntry, IndexError};
+use nezha_store::{StoreReader, SuperVersion};
 
 /// Target duration of a batch, in nanoseconds.
 const BATCH_NANOS: u64 = 1_000_000;
@@ -23,17 +23,26 @@ const BATCH_KEYS_MAX: u64 = 256;
 /// long in their queue.
 const THREADS_MAX: usize = 64;
 
-/// The entry of a key, and the SuperVersion from which it comes.
-pub type LookupResult = Result<Option<(Arc<SuperVersion>, IndexEntry)>, StoreError>;
+/// What the index has for a key.
+pub struct Lookup {
+    /// Keeps the file with the value.
+    pub super_version: Arc<SuperVersion>,
+    /// The revision of the store.
+    pub revision: u64,
+    /// `None` if the key does not exist.
+    pub entry: Option<IndexEntry>,
+}
 
-struct Lookup {
+type LookupResult = Result<Lookup, IndexError>;
+
+struct QueuedLookup {
     key: Bytes,
     result: oneshot::Sender<LookupResult>,
 }
 
 /// Passes the lookups of all connections to blocking threads, in batches.
 pub struct IndexLookups {
-    queue: mpsc::UnboundedSender<Lookup>,
+    queue: mpsc::UnboundedSender<QueuedLookup>,
 }
 
 impl IndexLookups {
@@ -47,12 +56,12 @@ impl IndexLookups {
     /// Looks up `key`. The receiver fails only if the node is stopping.
     pub fn get(&self, key: Bytes) -> oneshot::Receiver<LookupResult> {
         let (result, receiver) = oneshot::channel();
-        let _ = self.queue.send(Lookup { key, result });
+        let _ = self.queue.send(QueuedLookup { key, result });
         receiver
     }
 }
 
-async fn distribute(store: Arc<StoreReader>, mut waiting: mpsc::UnboundedReceiver<Lookup>) {
+async fn distribute(store: Arc<StoreReader>, mut waiting: mpsc::UnboundedReceiver<QueuedLookup>) {
     let threads = Arc::new(Semaphore::new(THREADS_MAX));
     let nanos_per_key = Arc::new(AtomicU64::new(BATCH_NANOS / BATCH_KEYS_MAX));
     while let Ok(thread) = threads.clone().acquire_owned().await {
@@ -86,22 +95,20 @@ async fn distribute(store: Arc<StoreReader>, mut waiting: mpsc::UnboundedReceive
 }
 
 /// Blocking: may read from the disk for each key.
-fn look_up(super_version: &Arc<SuperVersion>, batch: Vec<Lookup>) {
-    let keys: Vec<Bytes> = batch.iter().map(|lookup| lookup.key.clone()).collect();
-    let index = super_version.index();
-    let found = |entry: Option<IndexEntry>| entry.map(|entry| (super_version.clone(), entry));
-    match index.multi_get(&keys) {
-        Ok(entries) => {
-            for (lookup, entry) in batch.into_iter().zip(entries) {
-                let _ = lookup.result.send(Ok(found(entry)));
-            }
-        }
-        // Look up each key separately, so that only those in corrupt blocks fail.
-        Err(_) => {
-            for lookup in batch {
-                let entry = index.get(&lookup.key);
-                let _ = lookup.result.send(entry.map(found).map_err(StoreError::from));
-            }
-        }
+fn look_up(super_version: &Arc<SuperVersion>, batch: Vec<QueuedLookup>) {
+    let mut shared_view = None;
+    let mut get = |key: &[u8]| {
+        let view = match &mut shared_view {
+            Some(view) => view,
+            none => none.insert(super_version.index().view()?),
+        };
+        Ok(Lookup {
+            super_version: super_version.clone(),
+            revision: view.state().revision,
+            entry: view.get(key)?,
+        })
+    };
+    for lookup in batch {
+        let _ = lookup.result.send(get(&lookup.key));
     }
 }

@@ -5,6 +5,7 @@ mod history;
 mod import;
 mod index_lookups;
 mod outcome;
+pub(super) mod piece;
 mod read;
 mod scan;
 pub mod validate;
@@ -20,8 +21,6 @@ use super::readers::Readers;
 use crate::node_state::{Readiness, Responder, TokenKeys};
 
 pub use index_lookups::IndexLookups;
-pub use read::{KeyRead, TryRead};
-pub use scan::to_row;
 pub use write::{delete_response, put_response};
 
 /// Reads and writes the keys of this node. The caller has routed the call.

@@ -1,16 +1,19 @@
-//! Single-key gets: one index lookup, followed by one read of the value it points to.
+//! Reads one key, for both APIs: one index lookup, followed by one read of the value it points to.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use nezha_api::errors::{self, CallError};
 use nezha_api::v1::{GetRequest, GetResponse, KeyMetadata};
-use nezha_connection::memory::{Account, Admitted, Permit, Purpose, Reply, UNCOUNTED_BYTES_MAX};
+use nezha_connection::memory::{Admitted, Permit, Purpose, Reply, UNCOUNTED_BYTES_MAX};
 use nezha_store::SuperVersion;
+use nezha_store::history::HistoryReader;
 use nezha_store::index::IndexEntry;
 use tokio::time::Instant;
 
+use super::index_lookups::Lookup;
 use super::{KvHandler, validate};
+use crate::api::readers::revoked_error;
 use crate::gate::call_context::CallContext;
 
 /// Returns the metadata of a key.
@@ -24,172 +27,158 @@ pub fn metadata(entry: &IndexEntry) -> KeyMetadata {
     }
 }
 
-/// Result of [`KvHandler::try_read`].
-pub enum TryRead {
-    /// The read is complete.
-    Done(KeyRead),
-    /// The read must wait for the disk or for memory. Contains the index entry, if it was in
-    /// memory.
-    Blocked(Option<IndexEntry>),
-}
-
-/// Response to a Get, with the permit for the bytes of its value.
+/// The result of [`KvHandler::read_key`].
 #[derive(Debug)]
 pub struct KeyRead {
-    /// The response contains all writes up to this revision, or newer ones.
+    /// The revision of the store, even for a read of the past.
     pub revision: u64,
-    /// The response, without a header.
-    pub response: GetResponse,
-    /// Held until the response was sent.
+    /// `None` if the key does not exist.
+    pub entry: Option<IndexEntry>,
+    /// Empty with `keys_only`.
+    pub value: Bytes,
+    /// Counts the value until the response was sent.
     pub permit: Option<Permit>,
 }
 
 impl KeyRead {
-    pub(super) fn absent(revision: u64) -> KeyRead {
-        KeyRead {
-            revision,
-            response: GetResponse::default(),
-            permit: None,
-        }
-    }
-
-    fn found(revision: u64, metadata: KeyMetadata, value: Bytes, permit: Option<Permit>) -> KeyRead {
-        KeyRead {
-            // The key may have been written since.
-            revision: revision.max(metadata.mod_revision),
-            response: GetResponse {
-                header: None,
-                found: true,
-                value,
-                metadata: Some(metadata),
-            },
-            permit,
-        }
+    /// Returns the response of `nezha.v1`, without a header.
+    pub fn into_response(self) -> Admitted<GetResponse> {
+        let response = GetResponse {
+            header: None,
+            found: self.entry.is_some(),
+            value: self.value,
+            metadata: self.entry.as_ref().map(metadata),
+        };
+        Admitted(response, self.permit)
     }
 }
 
 impl KvHandler {
-    /// Reads one key.
-    ///
-    /// Errors: DATA_CORRUPT with file and offset if the value is corrupt; OVERLOADED if there is no
-    /// memory for it.
+    /// Serves a Get. Errors: as [`KvHandler::read_key`].
     pub async fn get(&self, request: GetRequest, call: CallContext) -> Reply<GetResponse> {
         let is_stale = validate::get(&request)?;
-        let revision = self.readiness.read_point(is_stale, &call).await?;
+        self.readiness.read_point(is_stale, &call).await?;
         let confirmed = Instant::now();
-        let super_version = self.store.super_version();
-        let mut read = if request.revision != 0 {
-            Box::pin(self.get_past(request, &call)).await?
-        } else {
-            match self.try_read(
-                &super_version,
-                &request,
-                revision,
-                UNCOUNTED_BYTES_MAX,
-                &call.account,
-            )? {
-                TryRead::Done(read) => read,
-                TryRead::Blocked(entry) => {
-                    let found = entry.map(|entry| (super_version, entry));
-                    self.read_blocked(found, request, revision, UNCOUNTED_BYTES_MAX, &call)
-                        .await?
-                }
-            }
-        };
+        let read = self.read_key(&request, UNCOUNTED_BYTES_MAX, &call).await?;
         self.responder.log_slow_read(call.arrived, confirmed);
-        read.response.header = Some(self.responder.header(read.revision));
-        Ok(Admitted(read.response, read.permit))
+        let revision = if request.revision == 0 {
+            read.revision
+        } else {
+            request.revision
+        };
+        let mut response = read.into_response();
+        response.0.header = Some(self.responder.header(revision));
+        Ok(response)
     }
 
-    /// Reads a key without waiting. Values up to `uncounted_bytes_max` are not counted.
-    pub fn try_read(
+    /// Reads one key, after the read point. Values up to `uncounted_bytes_max` get no permit.
+    ///
+    /// A current key that is in memory usually needs no wait. All waits are boxed, so that the future stays
+    /// small.
+    ///
+    /// Errors: DATA_CORRUPT with file and offset if the value is corrupt; OVERLOADED if there is no memory
+    /// for it.
+    pub async fn read_key(
         &self,
-        super_version: &SuperVersion,
         request: &GetRequest,
-        revision: u64,
-        uncounted_bytes_max: u64,
-        account: &Account,
-    ) -> Result<TryRead, CallError> {
-        let in_memory = super_version.index().try_get(&request.key);
-        let Some(found) = in_memory.map_err(|e| self.responder.store_error(&e.into()))? else {
-            return Ok(TryRead::Blocked(None));
-        };
-        let Some(entry) = found else {
-            return Ok(TryRead::Done(KeyRead::absent(revision)));
-        };
-        let metadata = metadata(&entry);
-        if request.keys_only {
-            return Ok(TryRead::Done(KeyRead::found(
-                revision,
-                metadata,
-                Bytes::new(),
-                None,
-            )));
-        }
-        let bytes = entry.original_len() as u64;
-        let mut permit = None;
-        if bytes > uncounted_bytes_max {
-            permit = account.try_acquire(Purpose::Response, bytes);
-            if permit.is_none() {
-                return Ok(TryRead::Blocked(Some(entry)));
-            }
-        }
-        let value = super_version.try_read(&entry, &request.key);
-        Ok(match value.map_err(|error| self.responder.store_error(&error))? {
-            Some(value) => TryRead::Done(KeyRead::found(revision, metadata, value, permit)),
-            None => TryRead::Blocked(Some(entry)),
-        })
-    }
-
-    /// Completes a read for which [`KvHandler::try_read`] returned [`TryRead::Blocked`]. `found` is the index
-    /// entry, if it was in memory, and the SuperVersion from which it comes.
-    pub async fn read_blocked(
-        &self,
-        found: Option<(Arc<SuperVersion>, IndexEntry)>,
-        request: GetRequest,
-        revision: u64,
         uncounted_bytes_max: u64,
         call: &CallContext,
     ) -> Result<KeyRead, CallError> {
-        let found = match found {
-            Some(found) => Some(found),
-            None => self.look_up(request.key.clone(), call).await?,
-        };
-        let Some((super_version, entry)) = found else {
-            return Ok(KeyRead::absent(revision));
-        };
-        let metadata = metadata(&entry);
-        if request.keys_only {
-            return Ok(KeyRead::found(revision, metadata, Bytes::new(), None));
-        }
-        let bytes = entry.original_len() as u64;
+        let Lookup {
+            super_version,
+            revision,
+            entry,
+        } = self.look_up(request, call).await?;
+        let mut value = Bytes::new();
         let mut permit = None;
-        if bytes > uncounted_bytes_max {
-            permit = Some(call.reserve(bytes).await?);
-        }
-        let in_memory = super_version.try_read(&entry, &request.key);
-        let value = match in_memory.map_err(|error| self.responder.store_error(&error))? {
-            Some(value) => value,
-            None => {
-                let read = self
-                    .readers
-                    .run(call, move || super_version.read(&entry, &request.key));
-                read.await?.map_err(|error| self.responder.store_error(&error))?
+        if let Some(entry) = entry.as_ref().filter(|_| !request.keys_only) {
+            let bytes = entry.original_len() as u64;
+            if bytes > uncounted_bytes_max {
+                permit = Some(match call.account.try_acquire(Purpose::Response, bytes) {
+                    Some(permit) => permit,
+                    None => Box::pin(self.wait_for_memory(bytes, call)).await?,
+                });
             }
-        };
-        Ok(KeyRead::found(revision, metadata, value, permit))
+            let in_memory = super_version.try_read(entry, &request.key);
+            value = match in_memory.map_err(|error| self.responder.store_error(&error))? {
+                Some(value) => value,
+                None => {
+                    let pair = (request.key.clone(), entry.clone());
+                    Box::pin(self.read_on_thread(super_version, pair, permit.clone(), call)).await?
+                }
+            };
+        }
+        Ok(KeyRead {
+            revision,
+            entry,
+            value,
+            permit,
+        })
     }
 
-    /// Looks up a key whose part of the index is not in memory.
-    async fn look_up(
+    async fn look_up(&self, request: &GetRequest, call: &CallContext) -> Result<Lookup, CallError> {
+        if request.revision != 0 {
+            return Box::pin(self.look_up_past(request.key.clone(), request.revision, call)).await;
+        }
+        let super_version = self.store.super_version();
+        let lookup = match super_version.index().try_get_at_revision(&request.key) {
+            Ok(Some((revision, entry))) => Ok(Lookup {
+                super_version,
+                revision,
+                entry,
+            }),
+            Ok(None) => {
+                drop(super_version);
+                let lookup = self.index_lookups.get(request.key.clone());
+                let lookup = Box::pin(call.wait_for("a lookup in the index", lookup)).await?;
+                lookup.map_err(|_| errors::stopping(&self.responder.name))?
+            }
+            Err(error) => Err(error),
+        };
+        lookup.map_err(|error| self.responder.store_error(&error.into()))
+    }
+
+    async fn look_up_past(&self, key: Bytes, revision: u64, call: &CallContext) -> Result<Lookup, CallError> {
+        let read = self.read_at(revision, call, move |view, past| {
+            Ok((view.state().revision, HistoryReader::new(view).get(&key, past)?))
+        });
+        let (super_version, (revision, entry)) = read.await?;
+        Ok(Lookup {
+            super_version,
+            revision,
+            entry,
+        })
+    }
+
+    /// Waits for the memory of a value. Meanwhile the read keeps GC from deleting files, like a scan.
+    async fn wait_for_memory(&self, bytes: u64, call: &CallContext) -> Result<Permit, CallError> {
+        let reserving = async {
+            if call.dialect.retries_only_unavailable {
+                call.reserve_until_deadline(Purpose::Response, bytes).await
+            } else {
+                call.reserve(bytes).await
+            }
+        };
+        let pin = self.store.reader_pins().register("response");
+        let reserved = pin.handle().unless_revoked(reserving).await;
+        reserved.map_err(|_| revoked_error(call))?
+    }
+
+    async fn read_on_thread(
         &self,
-        key: Bytes,
+        super_version: Arc<SuperVersion>,
+        (key, entry): (Bytes, IndexEntry),
+        permit: Option<Permit>,
         call: &CallContext,
-    ) -> Result<Option<(Arc<SuperVersion>, IndexEntry)>, CallError> {
-        let found = call
-            .wait_for("a lookup in the index", self.index_lookups.get(key))
-            .await?;
-        let found = found.map_err(|_| errors::stopping(&self.responder.name))?;
-        found.map_err(|error| self.responder.store_error(&error))
+    ) -> Result<Bytes, CallError> {
+        let account = call.account.clone();
+        // The thread holds the permits, because it continues if the client disconnects.
+        let read = move || {
+            let compressed_bytes = entry.read_bytes() - entry.original_len() as u64;
+            let _compressed = account.charge(Purpose::Response, compressed_bytes);
+            (super_version.read(&entry, &key), permit)
+        };
+        let (value, _permit) = self.readers.run(call, read).await?;
+        value.map_err(|error| self.responder.store_error(&error))
     }
 }

@@ -3,9 +3,6 @@
 //!
 //! A scan holds its cursor and three messages in memory: one being built, one queued, and one being sent.
 //! Messages are about `scan_chunk_bytes` each, and a larger value gets its own message and permit.
-//!
-//! A scan that fits into one message is read on the async worker for as long as its rows are in memory. At
-//! the first miss, it continues on a blocking thread, like a longer one.
 
 use std::sync::Arc;
 
@@ -13,12 +10,12 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use nezha_api::chunks::{COPIED_BYTES_MAX, ChunkEncoder};
 use nezha_api::errors::{self, CallError};
-use nezha_api::etcd::{KeyValue, RangeRequest, RangeResponse};
-use nezha_api::v1::{KeyMetadata, Row, ScanRequest, ScanResponse};
+use nezha_api::etcd::{RangeRequest, RangeResponse};
+use nezha_api::v1::{ScanRequest, ScanResponse};
 use nezha_connection::memory::{Account, Permit, Purpose, grpc_body};
 use nezha_store::index::{IndexError, ScanRange};
 use nezha_store::txn::{CountCache, RangeError, check_revision, key_range};
-use nezha_store::{Cursor, KeyScan, Loaded, PinRevoked, PinnedView, ReaderPin, Rest, SuperVersion};
+use nezha_store::{Cursor, KeyScan, PinRevoked, PinnedView, ReadTier, ReaderPin, Rest, StoreError};
 use nezha_support::panics::spawn_isolated;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
@@ -26,8 +23,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::body::Body;
 
+use super::piece::{Piece, RowFormat};
 use super::{KvHandler, validate};
-use crate::api::readers::revoked_error;
+use crate::api::readers::{Steps, revoked_error};
 use crate::gate::call_context::CallContext;
 use crate::gate::key_ranges::scan_range;
 use crate::gate::refusal::refusal_error;
@@ -37,8 +35,6 @@ mod planted_bugs;
 
 /// A large value may pin a read buffer of up to this many bytes, which it shares with other messages.
 const READ_BYTES_MAX: u64 = 384 << 10;
-/// Number of the fields `rows` of `ScanResponse` and `kvs` of `RangeResponse`.
-const ROWS_FIELD: u32 = 2;
 /// Number of the field `range_response` of `RangeStreamResponse`.
 const RANGE_RESPONSE_FIELD: u32 = 1;
 
@@ -61,7 +57,6 @@ struct ScanPlan {
     options: ScanRequest,
     /// The request of a `RangeStream`, and the cache of its counts; `None` for a scan of `nezha.v1`.
     range_stream: Option<(RangeRequest, Arc<CountCache>)>,
-    super_version: Arc<SuperVersion>,
     pin: ReaderPin,
     _memory: Permit,
 }
@@ -80,7 +75,6 @@ impl KvHandler {
             options,
             range_stream: None,
             _memory: self.reserve_scan(&call).await?,
-            super_version: self.store.super_version(),
             pin: self.store.reader_pins().register("scan"),
         };
         Ok(self.spawn_scan(plan, call))
@@ -105,7 +99,6 @@ impl KvHandler {
             },
             range_stream: Some((request, counts)),
             _memory: self.reserve_scan(&call).await?,
-            super_version: self.store.super_version(),
             pin: self.store.reader_pins().register("scan"),
         };
         Ok(self.spawn_scan(plan, call))
@@ -176,64 +169,62 @@ impl KvHandler {
         queue: &mpsc::Sender<Vec<MessagePart>>,
         sent_key: &mut Bytes,
     ) -> Result<(), CallError> {
-        let mut scan = self.read_first_message(plan, call).await?;
+        let mut scan = self.start_scan(plan, call).await?;
+        let mut steps = Steps::reserved(&self.readers);
         loop {
-            if let Some(message) = scan.message.take() {
+            planted!("scan-two-revisions" => scan.continue_in_newest_state());
+            let message;
+            (scan, message) = steps.run(call, scan, RunningScan::read_message).await?;
+            if let Some(message) = message {
                 // The caller notices if the client has disconnected.
                 let _ = queue.send(message).await;
                 sent_key.clone_from(&scan.last_key);
             }
-            let Rest::Rows { value_len } = scan.rest else {
+            let Rest::Rows { value_bytes } = scan.rest else {
                 return Ok(());
             };
-            let mut long_value = None;
-            if value_len > self.scan_chunk_bytes {
+            if value_bytes > self.scan_chunk_bytes {
                 // A scan that has sent rows cannot be rejected as overloaded.
-                let reserved = call.reserve_until_deadline(Purpose::Response, value_len).await;
-                long_value =
-                    Some(reserved.map_err(|_| errors::scan_expired(&self.responder.name, sent_key))?);
+                let reserved = call.reserve_until_deadline(Purpose::Response, value_bytes).await;
+                let expired = |_| errors::scan_expired(&self.responder.name, sent_key);
+                scan.long_value = Some(reserved.map_err(expired)?);
             }
-            // The thread holds the permits, because it continues if the client disconnects.
-            let next = move |is_canceled: &dyn Fn() -> bool| {
-                let _long_value = long_value;
-                planted!("scan-two-revisions" => scan.continue_in_newest_state());
-                scan.read_message(usize::MAX, is_canceled).map(|()| scan)
-            };
-            scan = self.readers.run_reserved(next).await??;
         }
     }
 
-    /// Pins the state, and reads the first message unless it needs a permit.
-    async fn read_first_message(
+    /// Pins the state that the scan reads.
+    async fn start_scan(
         self: &Arc<Self>,
         plan: ScanPlan,
         call: &CallContext,
     ) -> Result<RunningScan, CallError> {
-        let (kv, account) = (self.clone(), call.account.clone());
-        let turn = self.readers.turn(call).await;
-        let view = match turn {
-            Some(_) => PinnedView::of_nonblocking(plan.super_version.clone()),
-            None => Err(IndexError::WouldBlock),
+        let super_version = self.store.super_version();
+        let view = match PinnedView::of(super_version.clone(), ReadTier::Memory) {
+            Err(IndexError::WouldBlock) => {
+                let pin = move |_: &dyn Fn() -> bool| PinnedView::of(super_version, ReadTier::DISK);
+                self.readers.run_reserved(pin).await?
+            }
+            view => view,
         };
-        if let Err(IndexError::WouldBlock) = view {
-            drop(turn);
-            let read = move |is_canceled: &dyn Fn() -> bool| {
-                let view = PinnedView::of(plan.super_version.clone());
-                RunningScan::new(kv, account, plan, view)?.read_first_message(is_canceled)
-            };
-            return self.readers.run_reserved(read).await?;
-        }
-        let mut scan = RunningScan::new(kv, account, plan, view)?;
-        if scan.try_read_short()? {
-            return Ok(scan);
-        }
-        drop(turn);
-        let read = move |is_canceled: &dyn Fn() -> bool| scan.read_first_message(is_canceled);
-        self.readers.run_reserved(read).await?
+        let view = Arc::new(view.map_err(|error| self.responder.store_error(&error.into()))?);
+        let revision = check_revision(plan.options.revision, view.view().state()).map_err(refusal_error)?;
+        Ok(RunningScan {
+            kv: self.clone(),
+            account: call.account.clone(),
+            cursor: plan.cursor(view.clone(), revision),
+            last_key: plan.options.resume_key.clone(),
+            plan,
+            view,
+            revision,
+            piece: None,
+            long_value: None,
+            rest: Rest::Nothing,
+            rows: 0,
+        })
     }
 }
 
-/// A scan between two messages.
+/// A scan between two steps.
 struct RunningScan {
     kv: Arc<KvHandler>,
     account: Account,
@@ -241,8 +232,11 @@ struct RunningScan {
     view: Arc<PinnedView>,
     revision: u64,
     cursor: Cursor,
-    /// The message that was read last, until it is queued, and what follows it.
-    message: Option<Vec<MessagePart>>,
+    /// The rows of an unfinished message.
+    piece: Option<Piece>,
+    /// Counts the next value, if it is larger than a message.
+    long_value: Option<Permit>,
+    /// What follows the last step.
     rest: Rest,
     /// Number of rows so far.
     rows: u64,
@@ -266,96 +260,72 @@ impl ScanPlan {
 }
 
 impl RunningScan {
-    fn new(
-        kv: Arc<KvHandler>,
-        account: Account,
-        plan: ScanPlan,
-        view: Result<PinnedView, IndexError>,
-    ) -> Result<Self, CallError> {
-        let view = Arc::new(view.map_err(|error| kv.responder.store_error(&error.into()))?);
-        let revision = check_revision(plan.options.revision, view.view().state()).map_err(refusal_error)?;
-        Ok(Self {
-            cursor: plan.cursor(view.clone(), revision),
-            last_key: plan.options.resume_key.clone(),
-            kv,
-            account,
-            plan,
-            view,
-            revision,
-            message: None,
-            rest: Rest::Rows { value_len: 0 },
-            rows: 0,
+    /// Reads the next message; `None` if its value needs a permit first.
+    fn read_message(&mut self, tier: ReadTier<'_>) -> Result<Option<Vec<MessagePart>>, StoreError> {
+        let bytes_max = self.kv.scan_chunk_bytes;
+        self.rest = self.cursor.rest(tier)?;
+        let is_long = matches!(self.rest, Rest::Rows { value_bytes } if value_bytes > bytes_max);
+        if is_long && self.long_value.is_none() {
+            return Ok(None);
+        }
+        let piece = self.piece.get_or_insert_with(|| {
+            let format = match self.plan.range_stream {
+                Some(_) => RowFormat::Etcd,
+                None => RowFormat::Native,
+            };
+            let expected_bytes = self.cursor.total_bytes().unwrap_or(u64::MAX) as usize;
+            // Copies a small value while it is still in the processor cache.
+            Piece::new(
+                ChunkEncoder::new(expected_bytes, COPIED_BYTES_MAX),
+                format,
+                bytes_max,
+            )
+        });
+        while piece.add_row(&mut self.cursor, tier)? {}
+        self.rest = self.cursor.rest(tier)?;
+        let rows = self.rows + piece.rows;
+        let count = self.count(rows, tier)?;
+        self.rows = rows;
+        Ok(self.piece.take().map(|piece| self.finish_message(piece, count)))
+    }
+
+    /// Returns the `count` of a `RangeStream` that has returned this many `rows`.
+    fn count(&self, rows: u64, tier: ReadTier<'_>) -> Result<u64, StoreError> {
+        let (Some((request, counts)), Rest::BeyondLimit) = (&self.plan.range_stream, self.rest) else {
+            return Ok(rows);
+        };
+        tier.allow_blocking()?;
+        // Kubernetes makes one call for each page of a list. Without the cache, each would visit all later
+        // keys.
+        let count = counts.count(request, self.revision, self.view.view(), tier.is_canceled());
+        count.map_err(|error| match error {
+            RangeError::Store(error) => error,
+            _ => IndexError::Canceled.into(),
         })
     }
 
-    /// Reads the whole scan if it fits into one message and is in memory. Returns whether it has. Never
-    /// blocks.
-    fn try_read_short(&mut self) -> Result<bool, CallError> {
-        let loaded = self.cursor.try_load(self.kv.scan_chunk_bytes);
-        let Some(Loaded { bytes, rest }) = loaded.map_err(|error| self.kv.responder.store_error(&error))?
-        else {
-            return Ok(false);
-        };
-        // A `RangeStream` also counts the keys beyond its limit.
-        if self.plan.range_stream.is_some() && rest == Rest::BeyondLimit {
-            return Ok(false);
+    fn finish_message(&mut self, piece: Piece, count: u64) -> Vec<MessagePart> {
+        if piece.rows > 0 {
+            self.last_key = piece.last_key.into();
         }
-        self.read_message(bytes as usize, &|| false).map(|()| true)
-    }
-
-    /// Reads the first message unless it needs a permit. Blocking.
-    fn read_first_message(mut self, is_canceled: &dyn Fn() -> bool) -> Result<Self, CallError> {
-        // The values may be in memory although the index was not.
-        if !self.cursor.has_all_keys() {
-            let keys = self.cursor.read_keys(is_canceled);
-            keys.map_err(|error| self.kv.responder.store_error(&error.into()))?;
-            if self.cursor.has_all_keys() && self.try_read_short()? {
-                return Ok(self);
-            }
-        }
-        let rest = self.cursor.rest(is_canceled);
-        self.rest = rest.map_err(|error| self.kv.responder.store_error(&error))?;
-        if !matches!(self.rest, Rest::Rows { value_len } if value_len > self.kv.scan_chunk_bytes) {
-            self.read_message(usize::MAX, is_canceled)?;
-        }
-        Ok(self)
-    }
-
-    /// Encodes the next rows, of at most `expected_bytes`. Blocking, unless the cursor has loaded them.
-    fn read_message(
-        &mut self,
-        expected_bytes: usize,
-        is_canceled: &dyn Fn() -> bool,
-    ) -> Result<(), CallError> {
-        // Copies a small value while it is still in the processor cache.
-        let mut rows = ChunkEncoder::new(expected_bytes, COPIED_BYTES_MAX);
-        let mut shared_bytes = 0;
-        // Cloning each key would cost an allocation.
-        let mut last_key = self.last_key.to_vec();
-        let rest = self
-            .cursor
-            .read_piece(self.kv.scan_chunk_bytes, is_canceled, |pair, value_bytes| {
-                self.rows += 1;
-                pair.key[..].clone_into(&mut last_key);
-                if pair.value.len() > COPIED_BYTES_MAX {
-                    shared_bytes = READ_BYTES_MAX;
-                }
-                match self.plan.range_stream {
-                    Some(_) => rows.field(ROWS_FIELD, pair),
-                    None => rows.field(ROWS_FIELD, to_row(pair, value_bytes)),
-                }
-            });
-        self.last_key = last_key.into();
-        self.rest = rest.map_err(|error| self.kv.responder.store_error(&error))?;
+        let responder = &self.kv.responder;
+        let rows = piece.encoder;
         let done = !matches!(self.rest, Rest::Rows { .. });
         let more = self.rest == Rest::BeyondLimit;
         let parts = match self.plan.range_stream {
             Some(_) if done => {
-                rows.finish_nested_message(RANGE_RESPONSE_FIELD, &self.summary(more, is_canceled)?)
+                let summary = RangeResponse {
+                    // Unlike in `nezha.v1`, a read of the past also reports the current revision.
+                    header: Some(responder.etcd_header(self.view.view().state().revision)),
+                    kvs: Vec::new(),
+                    more,
+                    count: count.cast_signed(),
+                };
+                rows.finish_nested_message(RANGE_RESPONSE_FIELD, &summary)
             }
             Some(_) => rows.finish_nested_message(RANGE_RESPONSE_FIELD, &RangeResponse::default()),
             None => rows.finish_message(&ScanResponse {
-                header: Some(self.kv.responder.header(self.revision)),
+                header: Some(responder.header(self.revision)),
                 rows: Vec::new(),
                 done,
                 more,
@@ -363,50 +333,16 @@ impl RunningScan {
             }),
         };
         let bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
+        let shared_bytes = if piece.value_len_max > COPIED_BYTES_MAX {
+            READ_BYTES_MAX
+        } else {
+            0
+        };
         let permit = self.account.charge(Purpose::Response, bytes + shared_bytes);
-        self.message = Some(Vec::from_iter(parts.into_iter().map(|bytes| MessagePart {
+        self.long_value = None;
+        Vec::from_iter(parts.into_iter().map(|bytes| MessagePart {
             bytes,
             _permit: permit.clone(),
-        })));
-        Ok(())
-    }
-
-    /// Returns the fields that only the last message of a `RangeStream` has.
-    fn summary(&self, more: bool, is_canceled: &dyn Fn() -> bool) -> Result<RangeResponse, CallError> {
-        let responder = &self.kv.responder;
-        let view = self.view.view();
-        let count = match &self.plan.range_stream {
-            // Kubernetes makes one call for each page of a list. Without the cache, each would visit all
-            // later keys.
-            Some((request, counts)) if more => counts.count(request, self.revision, view, is_canceled),
-            _ => Ok(self.rows),
-        };
-        let count = count.map_err(|error| match error {
-            RangeError::Store(error) => responder.store_error(&error),
-            _ => errors::timed_out(&responder.name, "the keys to be counted"),
-        })?;
-        Ok(RangeResponse {
-            // Unlike in `nezha.v1`, a read of the past also reports the current revision.
-            header: Some(responder.etcd_header(view.state().revision)),
-            kvs: Vec::new(),
-            more,
-            count: count.cast_signed(),
-        })
-    }
-}
-
-/// Converts a key to its `nezha.v1` form. `value_bytes` is the size of its value, even if that was not read.
-pub fn to_row(pair: KeyValue, value_bytes: u64) -> Row {
-    let metadata = KeyMetadata {
-        create_revision: pair.create_revision.cast_unsigned(),
-        mod_revision: pair.mod_revision.cast_unsigned(),
-        version: pair.version.cast_unsigned(),
-        lease: pair.lease,
-        value_bytes: Some(value_bytes),
-    };
-    Row {
-        key: pair.key,
-        value: pair.value,
-        metadata: Some(metadata),
+        }))
     }
 }

@@ -1,22 +1,25 @@
 //! Serves a pipeline's gets. Concurrent gets share a read index.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures::FutureExt;
 use nezha_api::errors::CallError;
 use nezha_api::v1::{GetRequest, pipeline_response};
 use nezha_connection::memory::Admitted;
 use nezha_support::panics::spawn_isolated;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::responses::{OperationSlot, QueuedResponse, ResponseSender};
-use crate::api::kv::{KeyRead, KvHandler, TryRead};
+use crate::api::kv::KvHandler;
 use crate::gate::call_context::CallContext;
 
 /// Maximum number of gets that share a read index.
 const BATCH_GETS_MAX: usize = 256;
-/// A batch yields its thread after this many bytes of values, because Raft needs the thread too.
-const YIELD_BYTES: usize = 1 << 20;
+/// A batch waits at most this long for the connection to take earlier values. Behind a slow client, a get
+/// would otherwise reach its deadline before it goes to the disk.
+const BACKLOG_WAIT_MAX: Duration = Duration::from_millis(50);
 /// Zero, because a stream has so many operations in flight that even small values add up.
 const UNCOUNTED_BYTES_MAX: u64 = 0;
 
@@ -73,9 +76,9 @@ async fn serve(
                 read(&kv, &responses, gets, kv.readiness.read_point(true, &call).await).await
             });
         } else {
-            let revision = kv.readiness.read_point(false, &call).await;
+            let read_point = kv.readiness.read_point(false, &call).await;
             // In a separate task, so that the next batch can already request its read index.
-            spawn_isolated(async move { read(&kv, &responses, gets, revision).await });
+            spawn_isolated(async move { read(&kv, &responses, gets, read_point).await });
         }
     }
 }
@@ -85,58 +88,38 @@ async fn read(
     kv: &Arc<KvHandler>,
     responses: &ResponseSender,
     gets: Vec<Get>,
-    revision: Result<u64, CallError>,
+    read_point: Result<u64, CallError>,
 ) {
-    let revision = match revision {
-        Ok(revision) => revision,
-        Err(error) => {
-            let fail = |get: Get| responses.send(get_response(get.slot, Err(error.clone())));
-            return gets.into_iter().for_each(fail);
-        }
-    };
+    if let Err(error) = read_point {
+        let fail = |get: Get| responses.send(QueuedResponse::new(get.slot, Err(error.clone())));
+        return gets.into_iter().for_each(fail);
+    }
     let confirmed = Instant::now();
-    let super_version = kv.store.super_version();
-    let mut bytes = 0;
     for get in gets {
-        if bytes >= YIELD_BYTES {
-            bytes = 0;
+        if !responses.has_room() {
+            // Even after the wait has expired, because Raft needs the thread too.
             tokio::task::yield_now().await;
+            let _ = timeout_at(confirmed + BACKLOG_WAIT_MAX, responses.wait_for_room()).await;
         }
         if responses.is_closed() {
             return;
         }
-        match kv.try_read(
-            &super_version,
-            &get.request,
-            revision,
-            UNCOUNTED_BYTES_MAX,
-            &get.call.account,
-        ) {
-            Ok(TryRead::Done(read)) => {
-                bytes += read.response.value.len();
-                kv.responder.log_slow_read(get.call.arrived, confirmed);
-                responses.send(get_response(get.slot, Ok(read)));
-            }
-            Err(error) => responses.send(get_response(get.slot, Err(error))),
-            Ok(TryRead::Blocked(entry)) => {
-                let found = entry.map(|entry| (super_version.clone(), entry));
-                let kv = kv.clone();
-                let account = get.call.account.clone();
-                responses.spawn(&account, async move {
-                    let read = kv.read_blocked(found, get.request, revision, UNCOUNTED_BYTES_MAX, &get.call);
-                    let read = read.await;
-                    kv.responder.log_slow_read(get.call.arrived, confirmed);
-                    get_response(get.slot, read)
-                });
-            }
+        let account = get.call.account.clone();
+        let mut response = Box::pin(respond(kv.clone(), get, confirmed));
+        match (&mut response).now_or_never() {
+            Some(response) => responses.send(response),
+            None => responses.spawn(&account, response),
         }
     }
 }
 
-fn get_response(slot: OperationSlot, read: Result<KeyRead, CallError>) -> QueuedResponse {
+async fn respond(kv: Arc<KvHandler>, get: Get, confirmed: Instant) -> QueuedResponse {
+    let read = kv.read_key(&get.request, UNCOUNTED_BYTES_MAX, &get.call).await;
+    kv.responder.log_slow_read(get.call.arrived, confirmed);
     let reply = read.map(|read| {
-        let response = pipeline_response::Result::Get(read.response);
-        Admitted((read.revision, response), read.permit)
+        let revision = read.revision;
+        let Admitted(response, permit) = read.into_response();
+        Admitted((revision, pipeline_response::Result::Get(response)), permit)
     });
-    QueuedResponse::new(slot, reply)
+    QueuedResponse::new(get.slot, reply)
 }

@@ -164,9 +164,9 @@ impl Reader {
             operation => {
                 let gate = self.gate.clone();
                 let kv = self.kv.clone();
-                self.responses.spawn(&self.call.account, async move {
-                    QueuedResponse::new(slot, serve_unary(&gate, &kv, operation, call).await)
-                });
+                let response =
+                    async move { QueuedResponse::new(slot, serve_unary(&gate, &kv, operation, call).await) };
+                self.responses.spawn(&self.call.account, Box::pin(response));
             }
         }
     }
@@ -227,12 +227,14 @@ impl Reader {
             else {
                 return responses.send(respond(result));
             };
-            responses.spawn(&call.account.clone(), async move {
+            let account = call.account.clone();
+            let response = async move {
                 let result = gate.outcomes.result(write, &call).await;
                 respond(
                     result.and_then(|result| Ok(result.ok_or_else(|| responder.not_leader())?.to_result())),
                 )
-            });
+            };
+            responses.spawn(&account, Box::pin(response));
         });
         if is_ready {
             proposing.await;

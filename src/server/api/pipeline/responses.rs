@@ -2,13 +2,15 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Poll, ready};
 
+use futures::future::BoxFuture;
 use nezha_api::errors::{self, CallError};
 use nezha_api::v1::{OperationError, PipelineResponse, ResponseHeader, pipeline_response};
 use nezha_connection::memory::{Account, Admitted, Permit, Purpose, Reply};
 use nezha_support::panics::spawn_isolated;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 use tokio_stream::Stream;
 use tonic::{Code, Status};
 
@@ -18,6 +20,9 @@ use crate::node_state::Responder;
 
 /// Maximum value size on a pipeline: larger values would delay the operations after them.
 pub const VALUE_BYTES_MAX: u64 = 1 << 20;
+/// Gets pause while this many bytes of values are queued. A value is then sent while it is still in the
+/// processor cache, and so is the buffer that the next one reuses.
+const QUEUED_BYTES_MAX: u64 = 256 << 10;
 /// Memory of a waiting task without its future, in bytes.
 const TASK_BYTES: u64 = 2 << 10;
 
@@ -78,28 +83,60 @@ impl QueuedResponse {
             _slot: slot.permit,
         }
     }
+
+    /// Returns the size of its value.
+    fn value_bytes(&self) -> u64 {
+        self.permit.as_ref().map_or(0, Permit::bytes)
+    }
 }
 
 type Queued = Result<QueuedResponse, Status>;
 
+/// The values that the connection has not taken yet.
+#[derive(Default)]
+struct Backlog {
+    bytes: AtomicU64,
+    has_room: Notify,
+}
+
 /// Sender of the response stream, which ends when the last clone is dropped.
 #[derive(Clone)]
-pub struct ResponseSender(mpsc::UnboundedSender<Queued>);
+pub struct ResponseSender {
+    queue: mpsc::UnboundedSender<Queued>,
+    backlog: Arc<Backlog>,
+}
 
 impl ResponseSender {
     /// Queues a response. Does not block; the slots of operations limit the length of the queue.
     pub fn send(&self, response: QueuedResponse) {
+        self.backlog
+            .bytes
+            .fetch_add(response.value_bytes(), Ordering::SeqCst);
         // The client may have disconnected.
-        let _ = self.0.send(Ok(response));
+        let _ = self.queue.send(Ok(response));
+    }
+
+    /// Whether another value should be read.
+    pub fn has_room(&self) -> bool {
+        self.backlog.bytes.load(Ordering::SeqCst) < QUEUED_BYTES_MAX
+    }
+
+    /// Waits until the queue [has room](ResponseSender::has_room).
+    pub async fn wait_for_room(&self) {
+        loop {
+            let notified = self.backlog.has_room.notified();
+            if self.has_room() {
+                return;
+            }
+            notified.await;
+        }
     }
 
     /// Runs an operation that must wait in a task, and queues its response. The task counts for `account`,
-    /// and ends if the client disconnects.
-    pub fn spawn(&self, account: &Account, response: impl Future<Output = QueuedResponse> + Send + 'static) {
-        let permit = account.charge(Purpose::Request, TASK_BYTES + size_of_val(&response) as u64);
-        // Boxed, because the task would otherwise have space for two copies.
+    /// and ends if the client disconnects. Without the box, it would have space for two copies of `response`.
+    pub fn spawn(&self, account: &Account, response: BoxFuture<'static, QueuedResponse>) {
+        let permit = account.charge(Purpose::Request, TASK_BYTES + size_of_val(&*response) as u64);
         let this = self.clone();
-        let response = Box::pin(response);
         spawn_isolated(async move {
             let _permit = permit;
             tokio::select! {
@@ -112,30 +149,38 @@ impl ResponseSender {
 
     /// Waits until the client has disconnected.
     pub async fn closed(&self) {
-        self.0.closed().await;
+        self.queue.closed().await;
     }
 
     /// Whether the client has disconnected.
     pub fn is_closed(&self) -> bool {
-        self.0.is_closed()
+        self.queue.is_closed()
     }
 
     /// Ends the stream with an error after the queued responses.
     pub fn end(&self, error: CallError) {
-        let _ = self.0.send(Err(error.into()));
+        let _ = self.queue.send(Err(error.into()));
     }
 }
 
 /// Creates the sender and the stream. `buffers` counts the memory that the stream keeps.
 pub fn channel(responder: Arc<Responder>, buffers: Permit) -> (ResponseSender, ResponseStream) {
     let (sender, queue) = mpsc::unbounded_channel();
+    let backlog = Arc::<Backlog>::default();
     let stream = ResponseStream {
         responder,
         queue,
+        backlog: backlog.clone(),
         header: None,
         buffers,
     };
-    (ResponseSender(sender), stream)
+    (
+        ResponseSender {
+            queue: sender,
+            backlog,
+        },
+        stream,
+    )
 }
 
 /// Yields the queued responses. A response has a header only if it is the first one, or if the term or the
@@ -143,6 +188,7 @@ pub fn channel(responder: Arc<Responder>, buffers: Permit) -> (ResponseSender, R
 pub struct ResponseStream {
     responder: Arc<Responder>,
     queue: mpsc::UnboundedReceiver<Queued>,
+    backlog: Arc<Backlog>,
     /// The last sent header.
     header: Option<ResponseHeader>,
     /// Counts the value that the encoder holds, with the size of the largest one.
@@ -179,8 +225,12 @@ impl Stream for ResponseStream {
         };
         Poll::Ready(Some(next.map(|response| {
             let header = this.changed_header(response.revision);
-            this.buffers
-                .cover(response.permit.as_ref().map_or(0, Permit::bytes));
+            let bytes = response.value_bytes();
+            this.buffers.cover(bytes);
+            let queued = this.backlog.bytes.fetch_sub(bytes, Ordering::SeqCst);
+            if queued >= QUEUED_BYTES_MAX && queued - bytes < QUEUED_BYTES_MAX {
+                this.backlog.has_room.notify_waiters();
+            }
             PipelineResponse {
                 id: response.id,
                 header,

@@ -16,13 +16,10 @@ use nezha_api::v1::{
     BatchGetRequest, BatchGetResponse, BatchWriteRequest, BatchWriteResponse, DeleteRangeRequest,
     DeleteRangeResponse, ResponseHeader, ScanRequest,
 };
-use nezha_connection::memory::Admitted;
-use nezha_store::txn::{OperationResult, RangeRead, TxnResult};
 
-use super::read::{hash_reads, is_large};
-use super::streamed::{ResponseType, reject_first_retry};
+use super::layout::ResponseType;
 use super::{TxnHandler, TxnReply, unconditional_txn};
-use crate::api::kv::{to_row, validate};
+use crate::api::kv::validate;
 use crate::gate::call_context::CallContext;
 use crate::gate::key_ranges::scan_range;
 
@@ -48,38 +45,11 @@ impl TxnHandler {
             })
         }));
         self.readiness.read_point(is_stale, &call).await?;
-        let hash = hash_reads(&txn);
-        reject_first_retry(&call, hash)?;
-        let (mut result, keys) = self.read_keys(txn, &call).await?;
-        if request.revision != 0 {
-            result.revision = result.revision.min(request.revision);
-        }
-        // Set only now, because a range with `keys_only` forgets the sizes of its values.
-        for operation in &mut result.txn.operations {
-            if let OperationResult::Range { keys_only, .. } = operation {
-                *keys_only = request.keys_only;
-            }
-        }
-        if is_large(&result, &keys) {
-            let body = self.stream(result, keys, ResponseType::BatchGet, hash, call);
-            return Ok(TxnReply::Streamed(body.await?));
-        }
-        let header = Some(self.responder.header(result.revision));
-        // etcd's messages lack the size of a value that was not read.
-        let value_lens = value_lens(&result.txn);
-        let Admitted(txn, permit) = self.txn_response(result, Some(keys), &call).await?;
-        let pairs = txn.responses.into_iter().flat_map(|read| match read.response {
-            Some(OperationResponse::ResponseRange(range)) => range.kvs,
-            _ => unreachable!("a response has the type of its operation"),
-        });
-        let rows = pairs
-            .zip(value_lens)
-            .map(|(pair, len)| to_row(pair, len))
-            .collect();
-        Ok(TxnReply::Whole(Admitted(
-            BatchGetResponse { header, rows },
-            permit,
-        )))
+        let response_type = ResponseType::BatchGet {
+            revision: request.revision,
+            keys_only: request.keys_only,
+        };
+        self.respond(txn, response_type, call).await
     }
 
     /// Returns the transaction that applies a batch if all of its preconditions hold.
@@ -179,16 +149,4 @@ fn count_deleted(txn: &TxnResponse) -> u64 {
         _ => 0,
     });
     counts.sum()
-}
-
-/// Returns the value length of each key that the reads of `txn` have found.
-fn value_lens(txn: &TxnResult) -> Vec<u64> {
-    let pairs = txn.operations.iter().flat_map(|operation| match operation {
-        OperationResult::Range {
-            read: RangeRead::Done(selected),
-            ..
-        } => &selected.pairs[..],
-        _ => &[],
-    });
-    pairs.map(|(_, entry)| entry.original_len() as u64).collect()
 }

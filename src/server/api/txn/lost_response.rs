@@ -7,13 +7,14 @@ use nezha_api::errors::{self, Reason};
 use nezha_api::etcd::response_op::Response;
 use nezha_api::etcd::{DeleteRangeResponse, LeaseGrantResponse, PutResponse, TxnResponse};
 use nezha_api::log::LeaseGrant;
-use nezha_connection::memory::{Admitted, Reply};
+use nezha_connection::memory::{Admitted, Purpose, Reply};
 use nezha_store::txn::{DetachedResult, RangeMemory};
 use prost::Message;
 
 use super::batch::{batch_write_response, delete_range_response};
 use super::{Failure, TxnHandler};
 use crate::api::kv::{delete_response, put_response};
+use crate::api::readers::Steps;
 use crate::gate::call_context::CallContext;
 use crate::gate::methods::ResponseKind;
 use crate::gate::retry::ResponseBuilder;
@@ -68,8 +69,10 @@ impl TxnHandler {
         call: &CallContext,
     ) -> Reply<Vec<u8>> {
         self.readiness.check_not_minority()?;
-        let attached = self.count_keys(call, move |files, grow, is_canceled| {
-            let attached = detached.attach(files.clone(), RangeMemory::growing(grow), is_canceled);
+        let mut steps = Steps::pooled(&self.readers);
+        let attached = self.with_memory(Purpose::Keys, &mut steps, call, move |files, grow, tier| {
+            tier.allow_blocking()?;
+            let attached = detached.attach(files.clone(), RangeMemory::growing(grow), tier.is_canceled());
             attached.map_err(Failure::Range)
         });
         let (result, keys) = attached.await?;

@@ -4,7 +4,7 @@
 //! This module validates requests, bounds their memory and builds the responses; `store/txn/` evaluates them.
 
 pub(crate) mod batch;
-mod cached;
+mod layout;
 mod lost_response;
 mod prefetch;
 mod read;
@@ -25,20 +25,23 @@ use nezha_api::etcd::{
     TxnResponse,
 };
 use nezha_connection::memory::{Admitted, Permit, Purpose, Reply};
-use nezha_store::txn::{self, CommandResult, CountCache, PrepareError, PreparedTxn, RangeError, Refusal};
+use nezha_store::index::IndexError;
+use nezha_store::txn::{
+    self, CommandResult, CountCache, PrepareError, PreparedTxn, RangeError, RangeMemory, Refusal,
+};
 use nezha_store::{ApplyResult, StoreReader, command};
 use nezha_vlog::format::BODY_LEN_MAX;
 use tokio::time::timeout;
 
 use super::kv::KvHandler;
 use crate::api::proposer::Proposer;
-use crate::api::readers::Readers;
+use crate::api::readers::{Readers, Steps};
 use crate::gate::call_context::CallContext;
 use crate::gate::methods::{Access, TXN};
 use crate::gate::refusal::refusal_error;
 use crate::node_state::{Readiness, Responder};
 
-pub use read::TxnReply;
+pub use streamed::TxnReply;
 
 /// Maximum number of attempts for a transaction whose compared values keep changing before it is applied.
 const ATTEMPTS_MAX: usize = 64;
@@ -145,8 +148,24 @@ fn count_items(txn: &TxnRequest) -> usize {
 /// Why a transaction has failed.
 enum Failure {
     Refused(Refusal),
-    Prepare(PrepareError),
+    /// It does not fit into a log entry.
+    TooLarge,
     Range(RangeError),
+}
+
+impl From<PrepareError> for Failure {
+    fn from(error: PrepareError) -> Self {
+        match error {
+            PrepareError::TooLarge => Failure::TooLarge,
+            PrepareError::Read(error) => Failure::Range(error),
+        }
+    }
+}
+
+impl From<IndexError> for Failure {
+    fn from(error: IndexError) -> Self {
+        Failure::Range(RangeError::Store(error.into()))
+    }
 }
 
 impl TxnHandler {
@@ -157,8 +176,7 @@ impl TxnHandler {
             return self.write(request, call).await;
         }
         self.readiness.read_point(read::is_stale(&request), &call).await?;
-        let (result, permit) = self.read_keys(request, &call).await?;
-        self.txn_response(result, Some(permit), &call).await
+        self.read_whole(request, &call).await
     }
 
     /// Serves etcd's Put as a transaction with one operation.
@@ -245,7 +263,12 @@ impl TxnHandler {
                 .map(Some);
         }
         let reads = unconditional_txn(ranges.into_iter().map(TxnOperation::RequestRange));
-        Ok(Some(self.read_counted(reads, call).await?.1))
+        let counts = self.counts.clone();
+        let mut steps = Steps::pooled(&self.readers);
+        let read = self.with_memory(Purpose::Keys, &mut steps, call, move |files, grow, tier| {
+            read::read(&reads, files, &counts, grow, tier).map(drop)
+        });
+        Ok(Some(read.await?.1))
     }
 
     async fn write_txn(
@@ -254,8 +277,13 @@ impl TxnHandler {
         call: &CallContext,
     ) -> Result<CommandResult, CallError> {
         if !txn::reads_values(&request) {
-            let prepared = txn::prepare(request, &self.store.super_version(), &|| false);
-            let prepared = prepared.map_err(|error| self.call_error(Failure::Prepare(error)))?;
+            let prepared = txn::prepare(
+                request,
+                &self.store.super_version(),
+                &mut RangeMemory::new(0),
+                &|| false,
+            );
+            let prepared = prepared.map_err(|error| self.call_error(error.into()))?;
             return self.propose_txn(prepared, call).await?.map_err(refusal_error);
         }
         let keys = [txn::compared_keys(&request), txn::copied_keys(&request)].concat();
@@ -294,34 +322,20 @@ impl TxnHandler {
         request: &TxnRequest,
         call: &CallContext,
     ) -> Result<(PreparedTxn, CallContext), CallError> {
-        let call = self.admit_copies(request, call).await?;
         let request = request.clone();
-        let super_version = self.store.super_version();
-        let prepare =
-            move |is_canceled: &dyn Fn() -> bool| txn::prepare(request, &super_version, is_canceled);
-        let prepared = self.readers.run_cancelable(&call, prepare).await?;
-        let prepared = prepared.map_err(|error| self.call_error(Failure::Prepare(error)))?;
-        Ok((prepared, call))
-    }
-
-    /// Reserves memory for the values that `ignore_value` copies into the log entry. The returned context has
-    /// the permit.
-    async fn admit_copies(&self, request: &TxnRequest, call: &CallContext) -> Result<CallContext, CallError> {
+        let mut steps = Steps::pooled(&self.readers);
+        let read = self.with_memory(Purpose::Response, &mut steps, call, move |files, grow, tier| {
+            tier.allow_blocking()?;
+            let mut memory = RangeMemory::growing(grow);
+            let prepared = txn::prepare(request.clone(), files, &mut memory, tier.is_canceled())?;
+            Ok((prepared, memory.used()))
+        });
+        let (prepared, permit) = read.await?;
+        let (prepared, copied_bytes) = prepared.map_err(|failure| self.call_error(failure))?;
+        permit.resize(copied_bytes);
         let mut call = call.clone();
-        let keys = txn::copied_keys(request);
-        if keys.is_empty() {
-            return Ok(call);
-        }
-        let super_version = self.store.super_version();
-        let read = move || super_version.index().multi_get_meta(&keys);
-        let metas = self.readers.run(&call, read).await?;
-        let metas = metas.map_err(|error| self.responder.store_error(&error.into()))?;
-        let bytes = metas.iter().flatten().map(|meta| meta.original_len as u64).sum();
-        if bytes > BODY_LEN_MAX {
-            return Err(self.call_error(Failure::Prepare(PrepareError::TooLarge)));
-        }
-        call.copies = Some(call.reserve(bytes).await?);
-        Ok(call)
+        call.copies = Some(permit);
+        Ok((prepared, call))
     }
 
     async fn propose_txn(
@@ -333,7 +347,7 @@ impl TxnHandler {
         // Two copies of large values would exceed the budget.
         drop(prepared.values);
         if command.size() > BODY_LEN_MAX {
-            return Err(self.call_error(Failure::Prepare(PrepareError::TooLarge)));
+            return Err(self.call_error(Failure::TooLarge));
         }
         self.proposer.write_then(command, call.clone(), |_| {}).await
     }
@@ -341,10 +355,8 @@ impl TxnHandler {
     fn call_error(&self, failure: Failure) -> CallError {
         match failure {
             Failure::Refused(refusal) => refusal_error(refusal),
-            Failure::Prepare(PrepareError::Store(error)) | Failure::Range(RangeError::Store(error)) => {
-                self.responder.store_error(&error)
-            }
-            Failure::Prepare(error) => errors::refused(Reason::LimitExceeded, &error.to_string()),
+            Failure::TooLarge => errors::refused(Reason::LimitExceeded, &PrepareError::TooLarge.to_string()),
+            Failure::Range(RangeError::Store(error)) => self.responder.store_error(&error),
             Failure::Range(error) => errors::refused(Reason::LimitExceeded, &error.to_string()),
         }
     }

@@ -1,44 +1,32 @@
 //! Serves ranges and read-only transactions on the member that received them.
 
+use std::cell::Cell;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::range_request::{SortOrder, SortTarget};
 use nezha_api::etcd::request_op::Request as TxnOperation;
-use nezha_api::etcd::response_op::Response as OperationResponse;
 use nezha_api::etcd::{RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse};
-use nezha_connection::memory::{Admitted, Permit, Purpose, Reply};
-use nezha_store::SuperVersion;
+use nezha_api::v1::GetRequest;
+use nezha_connection::memory::{Admitted, Permit, Purpose, Reply, UNCOUNTED_BYTES_MAX};
+use nezha_store::index::IndexError;
 use nezha_store::txn::{self, CommandResult, CountCache, RANGES_BYTES_MAX, RangeError, RangeMemory, Refusal};
+use nezha_store::{ReadTier, StoreError, SuperVersion};
 use tonic::Code;
-use tonic::body::Body;
 
-use super::response::ResponseSize;
-use super::streamed::{ResponseType, reject_first_retry};
-use super::{ATTEMPTS_MAX, Failure, TxnHandler, unconditional_txn, validate};
+use super::layout::{ResponseType, WHOLE_BYTES_MAX};
+use super::{ATTEMPTS_MAX, Failure, TxnHandler, TxnReply, unconditional_txn, validate};
+use crate::api::readers::Steps;
 use crate::gate::call_context::CallContext;
 
 /// Initial memory reservation for a read's keys, in bytes. It grows as they are read.
 const FIRST_BYTES: u64 = 16 << 10;
 /// Maximum step by which that reservation grows, in bytes.
 const STEP_BYTES_MAX: u64 = 1 << 20;
-/// Responses with more bytes of keys and values than this are streamed.
-pub(super) const WHOLE_BYTES_MAX: u64 = 2 << 20;
 
-/// The response to a range or a transaction.
-pub enum TxnReply<A> {
-    /// A message in memory.
-    Whole(Admitted<A>),
-    /// The body of a large message, which is encoded while it is sent: see `streamed.rs`.
-    Streamed(Body),
-}
-
-/// Whether the response with `result` is streamed. `keys` counts its keys.
-pub(super) fn is_large(result: &CommandResult, keys: &Permit) -> bool {
-    // The first check avoids a pass over many keys.
-    keys.bytes() > WHOLE_BYTES_MAX || ResponseSize::of(&result.txn).total() > WHOLE_BYTES_MAX
-}
+/// Returns the bytes that a read may use, given those that it needs: see [`RangeMemory::growing`].
+type Grow<'a> = &'a dyn Fn(u64) -> u64;
 
 /// Returns the reads of a transaction, including nested ones.
 fn reads(txn: &TxnRequest) -> Vec<&RangeRequest> {
@@ -71,7 +59,7 @@ pub(super) fn is_stale(txn: &TxnRequest) -> bool {
 }
 
 impl TxnHandler {
-    /// Reads a range. Streams a large response, unless it has a single key.
+    /// Serves etcd's Range.
     pub(crate) async fn range(
         self: &Arc<Self>,
         mut request: RangeRequest,
@@ -79,31 +67,33 @@ impl TxnHandler {
     ) -> Result<TxnReply<RangeResponse>, CallError> {
         validate::range(&request)?;
         self.readiness.read_point(request.serializable, &call).await?;
-        if let Some(read) = self.try_read_key(&request, &call.account)? {
-            return Ok(TxnReply::Whole(read));
-        }
         // As in etcd, except within a transaction.
         request.revision = request.revision.max(0);
-        let is_range = !request.range_end.is_empty();
-        let cached = self.try_read_range(&request, &call).await?;
+        if request.range_end.is_empty() && !txn::has_filters(&request) {
+            return self.single_key(request, &call).await.map(TxnReply::Whole);
+        }
         let txn = unconditional_txn([TxnOperation::RequestRange(request)]);
-        let hash = hash_reads(&txn);
-        reject_first_retry(&call, hash)?;
-        let (mut result, keys) = match cached {
-            Some(cached) => cached,
-            None => self.read_keys(txn, &call).await?,
+        // Boxed, so that the future of a single key stays small.
+        Box::pin(self.respond(txn, ResponseType::Range, call)).await
+    }
+
+    async fn single_key(&self, request: RangeRequest, call: &CallContext) -> Reply<RangeResponse> {
+        let get = GetRequest {
+            key: request.key,
+            revision: request.revision.cast_unsigned(),
+            keys_only: request.keys_only || request.count_only,
+            ..GetRequest::default()
         };
-        if is_range && is_large(&result, &keys) {
-            return Ok(TxnReply::Streamed(
-                self.stream(result, keys, ResponseType::Range, hash, call).await?,
-            ));
-        }
-        if is_range && let Some(response) = self.try_range_response(&mut result, &call).await {
-            return Ok(TxnReply::Whole(response));
-        }
-        self.range_response(result, keys, &call)
-            .await
-            .map(TxnReply::Whole)
+        let read = self.kv.read_key(&get, UNCOUNTED_BYTES_MAX, call).await?;
+        let count = i64::from(read.entry.is_some());
+        let returned = read.entry.filter(|_| !request.count_only);
+        let response = RangeResponse {
+            header: Some(self.responder.etcd_header(read.revision)),
+            kvs: Vec::from_iter(returned.map(|entry| entry.key_value(get.key, read.value))),
+            more: false,
+            count,
+        };
+        Ok(Admitted(response, read.permit))
     }
 
     /// Serves etcd's `RangeStream`: the response of [`Self::range`] in several messages, of any total size.
@@ -136,28 +126,7 @@ impl TxnHandler {
         // A count and a single key need only one message. etcd accepts a `sort_target` without an order, but
         // sorts only within each message. With one message, the whole result is sorted.
         let txn = unconditional_txn([TxnOperation::RequestRange(request)]);
-        let (result, keys) = self.read_keys(txn, &call).await?;
-        let Admitted(range, permit) = self.range_response(result, keys, &call).await?;
-        let range_response = Some(range);
-        Ok(TxnReply::Whole(Admitted(
-            RangeStreamResponse { range_response },
-            permit,
-        )))
-    }
-
-    /// Creates the response to the only range of `result`, in memory. `keys` counts its keys.
-    async fn range_response(
-        self: &Arc<Self>,
-        result: CommandResult,
-        keys: Permit,
-        call: &CallContext,
-    ) -> Reply<RangeResponse> {
-        let Admitted(mut txn, permit) = self.txn_response(result, Some(keys), call).await?;
-        let Some(OperationResponse::ResponseRange(only)) = txn.responses.remove(0).response else {
-            unreachable!("a response has the type of its operation")
-        };
-        let header = txn.header;
-        Ok(Admitted(RangeResponse { header, ..only }, permit))
+        self.respond(txn, ResponseType::RangeStream, call).await
     }
 
     /// Runs a transaction that only reads. Streams a large response, unless it has nested transactions.
@@ -168,99 +137,103 @@ impl TxnHandler {
     ) -> Result<TxnReply<TxnResponse>, CallError> {
         validate::txn(&request, self.max_txn_ops)?;
         self.readiness.read_point(is_stale(&request), &call).await?;
-        let hash = hash_reads(&request);
-        let is_nested = has_nested(&request);
-        reject_first_retry(&call, hash)?;
-        let (result, keys) = self.read_keys(request, &call).await?;
-        Ok(if !is_nested && is_large(&result, &keys) {
-            TxnReply::Streamed(self.stream(result, keys, ResponseType::Txn, hash, call).await?)
-        } else {
-            TxnReply::Whole(self.txn_response(result, Some(keys), &call).await?)
-        })
+        if has_nested(&request) {
+            return self.read_whole(request, &call).await.map(TxnReply::Whole);
+        }
+        self.respond(request, ResponseType::Txn, call).await
     }
 
-    /// Reads the keys of a transaction that only reads, after its read point. Also returns their permit.
-    pub(super) async fn read_keys(
-        &self,
+    /// Runs a transaction that only reads, after its read point, and builds its response like that of a
+    /// write.
+    pub(super) async fn read_whole(
+        self: &Arc<Self>,
         request: TxnRequest,
         call: &CallContext,
-    ) -> Result<(CommandResult, Permit), CallError> {
-        validate::sizes(&request, self.value_bytes_max)?;
+    ) -> Reply<TxnResponse> {
+        let mut steps = Steps::pooled(&self.readers);
+        let (result, keys) = self.read_keys(request, &mut steps, call, |result| result).await?;
+        self.txn_response(result, Some(keys), call).await
+    }
+
+    /// Reads the keys of a transaction that only reads, and passes them to `finish` in the same step. Also
+    /// returns their permit.
+    pub(super) async fn read_keys<T: Send + 'static>(
+        &self,
+        request: TxnRequest,
+        steps: &mut Steps,
+        call: &CallContext,
+        finish: impl Fn(CommandResult) -> T + Send + Sync + 'static,
+    ) -> Result<(T, Permit), CallError> {
         for range in reads(&request) {
             self.readiness.check_applied(range.revision.cast_unsigned())?;
         }
         self.prefetch_index(&request, call).await?;
-        let (result, permit) = self.read_counted(request, call).await?;
+        let counts = self.counts.clone();
+        let read = self.with_memory(Purpose::Keys, steps, call, move |files, grow, tier| {
+            read(&request, files, &counts, grow, tier).map(&finish)
+        });
+        let (result, permit) = read.await?;
         Ok((result.map_err(|failure| self.call_error(failure))?, permit))
     }
 
-    /// Runs a transaction that only reads. Its permit grows with the keys.
-    pub(super) async fn read_counted(
+    /// Runs `read` as a step, with a permit that it can grow. If the permit cannot grow, releases it, waits
+    /// for a larger one, and starts again.
+    pub(super) async fn with_memory<T: Send + 'static>(
         &self,
-        request: TxnRequest,
+        purpose: Purpose,
+        steps: &mut Steps,
         call: &CallContext,
-    ) -> Result<(Result<CommandResult, Failure>, Permit), CallError> {
-        let counts = self.counts.clone();
-        self.count_keys(call, move |files, grow, is_canceled| {
-            read(&request, files, &counts, grow, is_canceled)
-        })
-        .await
-    }
-
-    /// Runs `read` on a blocking thread, with a permit for its keys that it can grow. If the permit cannot
-    /// grow, releases it, waits for a larger one, and starts again.
-    pub(super) async fn count_keys<T: Send + 'static>(
-        &self,
-        call: &CallContext,
-        read: impl Fn(&Arc<SuperVersion>, &dyn Fn(u64) -> u64, &dyn Fn() -> bool) -> Result<T, Failure>
-        + Send
-        + Sync
-        + 'static,
+        read: impl Fn(&Arc<SuperVersion>, Grow, ReadTier) -> Result<T, Failure> + Send + Sync + 'static,
     ) -> Result<(Result<T, Failure>, Permit), CallError> {
         let mut bytes = FIRST_BYTES;
         let read = Arc::new(read);
         loop {
             // etcd's Go client does not repeat a call after OVERLOADED.
-            let permit = call.reserve_until_deadline(Purpose::Keys, bytes).await?;
+            let permit = call.reserve_until_deadline(purpose, bytes).await?;
             let read = read.clone();
             let super_version = self.store.super_version();
-            let read = self.readers.run_cancelable(call, move |is_canceled| {
+            let step = steps.run(call, permit, move |permit, tier| {
+                let last_needed = Cell::new(0);
                 let grow = |needed: u64| {
+                    last_needed.set(needed);
                     if needed > permit.bytes() {
                         permit.try_grow((needed + needed.min(STEP_BYTES_MAX)).min(RANGES_BYTES_MAX));
                     }
                     permit.bytes()
                 };
-                (read(&super_version, &grow, is_canceled), permit)
-            });
-            match read.await? {
-                (Err(Failure::Range(RangeError::TooLarge(max))), _) if max < RANGES_BYTES_MAX => {
-                    bytes = (2 * max).clamp(WHOLE_BYTES_MAX, RANGES_BYTES_MAX);
+                match read(&super_version, &grow, tier) {
+                    Err(Failure::Range(RangeError::Store(
+                        miss @ StoreError::Index(IndexError::WouldBlock),
+                    ))) => Err(miss),
+                    result => Ok((result, last_needed.get())),
                 }
-                read => return Ok(read),
+            });
+            let (permit, (result, needed)) = step.await?;
+            match result {
+                Err(Failure::Range(RangeError::TooLarge(max))) if max < RANGES_BYTES_MAX => {
+                    bytes = needed.max(2 * max).clamp(WHOLE_BYTES_MAX, RANGES_BYTES_MAX);
+                }
+                result => return Ok((result, permit)),
             }
         }
     }
 }
 
-/// Runs a transaction that only reads. Blocking. `grow`: see [`RangeMemory::growing`].
-fn read(
+/// Runs a transaction that only reads.
+pub(super) fn read(
     request: &TxnRequest,
     super_version: &Arc<SuperVersion>,
     counts: &CountCache,
-    grow: &dyn Fn(u64) -> u64,
-    is_canceled: &dyn Fn() -> bool,
+    grow: Grow<'_>,
+    tier: ReadTier<'_>,
 ) -> Result<CommandResult, Failure> {
+    if txn::reads_values(request) {
+        tier.allow_blocking()?;
+    }
     for _ in 0..ATTEMPTS_MAX {
-        let prepared = txn::prepare(request.clone(), super_version, is_canceled).map_err(Failure::Prepare)?;
-        let read = txn::read(
-            &prepared.txn,
-            super_version,
-            counts,
-            RangeMemory::growing(grow),
-            is_canceled,
-        );
-        match read.map_err(Failure::Range)? {
+        let mut memory = RangeMemory::growing(grow);
+        let prepared = txn::prepare(request.clone(), super_version, &mut memory, tier.is_canceled())?;
+        match txn::read(&prepared.txn, super_version, counts, memory, tier).map_err(Failure::Range)? {
             Err(Refusal::Conflict) => {}
             result => return result.map_err(Failure::Refused),
         }

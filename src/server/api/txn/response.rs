@@ -1,4 +1,5 @@
-//! Builds transaction responses, including the values that were read.
+//! Builds the response to a write or to nested transactions as one message, because the leader returns it to
+//! the member that has forwarded the call.
 
 use std::sync::Arc;
 
@@ -11,32 +12,29 @@ use nezha_connection::memory::{Admitted, Permit, Purpose, Reply};
 use nezha_store::txn::{
     CommandResult, OperationResult, Pair, RANGES_BYTES_MAX, RangeMemory, RangeRead, TxnResult, pair_bytes,
 };
-use nezha_store::{Cursor, SuperVersion};
+use nezha_store::{Cursor, ReadTier, StoreError, SuperVersion};
 
-use super::read::WHOLE_BYTES_MAX;
+use super::layout::WHOLE_BYTES_MAX;
 use super::{Failure, TxnHandler};
 use crate::api::readers::revoked_error;
 use crate::gate::call_context::CallContext;
 
-/// The size limit with which [`Cursor::read_piece`] returns exactly one row.
-pub(super) const ONE_ROW: u64 = 0;
-
 /// Memory that a response needs, in bytes.
 #[derive(Default)]
-pub(super) struct ResponseSize {
+struct ResponseSize {
     /// Keys with their index entries.
-    pub(super) pairs: u64,
+    pairs: u64,
     values: u64,
 }
 
 impl ResponseSize {
-    pub(super) fn of(txn: &TxnResult) -> Self {
+    fn of(txn: &TxnResult) -> Self {
         let mut size = Self::default();
         size.add_txn(txn);
         size
     }
 
-    pub(super) fn total(&self) -> u64 {
+    fn total(&self) -> u64 {
         self.pairs + self.values
     }
 
@@ -147,16 +145,14 @@ impl TxnHandler {
         for operation in txn.operations {
             let is_get = operation.as_get().is_some();
             let mut pairs = |pairs: Vec<Pair>, keys_only: bool| {
-                let mut read: Vec<KeyValue> = Vec::with_capacity(pairs.len());
-                let add = |pair: KeyValue, _: u64| read.push(pair);
-                let rest = if is_get {
-                    gets.read_piece(ONE_ROW, &|| false, add)
+                let count = pairs.len();
+                let rows = if is_get {
+                    read_rows(gets, count)
                 } else {
                     let values = super_version.filter(|_| !keys_only).cloned();
-                    Cursor::over(pairs, values).read_piece(u64::MAX, &|| false, add)
+                    read_rows(&mut Cursor::over(pairs, values), count)
                 };
-                rest.map(|_| read)
-                    .map_err(|error| self.responder.store_error(&error))
+                rows.map_err(|error| self.responder.store_error(&error))
             };
             let response = match operation {
                 OperationResult::Put { revision, previous } => OperationResponse::ResponsePut(PutResponse {
@@ -200,6 +196,15 @@ impl TxnHandler {
             responses,
         })
     }
+}
+
+/// Returns the next `count` rows of `cursor`. Blocking.
+fn read_rows(cursor: &mut Cursor, count: usize) -> Result<Vec<KeyValue>, StoreError> {
+    let mut rows = Vec::with_capacity(count);
+    for _ in 0..count {
+        rows.extend(cursor.next_row(u64::MAX, ReadTier::DISK)?.map(|(pair, _)| pair));
+    }
+    Ok(rows)
 }
 
 /// As in etcd, the headers inside of a transaction have only a revision.

@@ -1,5 +1,5 @@
-//! Streams the response to a large read while its values are still being read. This is possible because the
-//! message length can be computed from the index entries alone. (I12)
+//! Sends the response to a range, a batch get or a read-only transaction. A large one is streamed while its
+//! values are still being read.
 //!
 //! If a response cannot be finished once it has started, its stream is reset and the client retries the read.
 
@@ -7,95 +7,72 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nezha_api::chunks::{CHUNK_BYTES, ChunkEncoder};
-use nezha_api::codec::field_len;
+use nezha_api::chunks::CHUNK_BYTES;
 use nezha_api::errors::{self, CallError, Reason};
-use nezha_api::etcd::{RangeResponse, ResponseHeader, TxnResponse};
-use nezha_api::v1::BatchGetResponse;
-use nezha_connection::memory::{ExpiredRead, Permit, Purpose, RESPONSE_BYTES_MAX, ResponseWriter};
-use nezha_store::txn::{CommandResult, OperationResult, RangeRead, RangeResult, pair_bytes};
-use nezha_store::{Cursor, PinHandle, PinRevoked, ReaderPin, Rest, StoreError, SuperVersion};
+use nezha_api::etcd::TxnRequest;
+use nezha_connection::memory::{
+    Admitted, ExpiredRead, PREFIX_BYTES, Permit, Purpose, RESPONSE_BYTES_MAX, ResponseWriter,
+};
+use nezha_store::{PinHandle, PinRevoked};
 use nezha_support::panics::spawn_isolated;
 use prost::Message;
-use prost::encoding::{self, WireType};
 use tokio::time::{Instant, timeout_at};
 use tonic::body::Body;
 use tonic::{Code, Status};
 
 use super::TxnHandler;
-use super::response::{ONE_ROW, inner_header};
-use crate::api::kv::to_row;
-use crate::api::readers::revoked_error;
+use super::layout::{ResponseLayout, ResponseType};
+use super::read::hash_reads;
+use crate::api::readers::{Steps, revoked_error};
 use crate::gate::call_context::CallContext;
 
-/// Memory of a response besides its keys and its largest value: a piece, and the batches of the
-/// [`Cursor`]s of one range and of the gets.
+/// Memory of a response besides its keys and its largest value: a piece, and the batches of the cursors of
+/// one range and of the gets.
 const RESPONSE_OVERHEAD_BYTES: u64 = 1 << 20;
 /// A read counts as the retry of an expired one if it arrives within this time after the reset.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
-// Numbers of fields: `kvs` of `RangeResponse`, `rows` of `BatchGetResponse`, `responses` of `TxnResponse`,
-// and `response_range` of `ResponseOp`.
-const KVS_FIELD: u32 = 2;
-const ROWS_FIELD: u32 = 2;
-const RESPONSES_FIELD: u32 = 3;
-const RESPONSE_RANGE_FIELD: u32 = 1;
-
-/// The protobuf message as which a streamed response is encoded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ResponseType {
-    /// `RangeResponse`; the transaction has exactly one range.
-    Range,
-    /// `TxnResponse`.
-    Txn,
-    /// `BatchGetResponse`, which has the keys of all ranges in one list.
-    BatchGet,
+/// The response to a range or a transaction.
+pub enum TxnReply<A> {
+    /// A message in memory.
+    Whole(Admitted<A>),
+    /// The chunks of a gRPC message in memory, and their permit.
+    Encoded(Vec<Bytes>, Permit),
+    /// The body of a large message, which is encoded while it is sent.
+    Streamed(Body),
 }
 
-impl ResponseType {
-    /// Returns the encoded fields before and after the keys of a range, which take `kvs_len` bytes.
-    fn fields_around(
-        self,
-        range: &RangeResult,
-        header: ResponseHeader,
-        kvs_len: usize,
-    ) -> (Vec<u8>, Vec<u8>) {
-        if self == ResponseType::BatchGet {
-            return Default::default();
-        }
-        let first_fields = RangeResponse {
-            header: Some(header),
-            ..RangeResponse::default()
-        };
-        let last_fields = RangeResponse {
-            more: range.more,
-            count: range.count.cast_signed(),
-            ..RangeResponse::default()
-        };
-        let mut before = Vec::new();
-        let after = last_fields.encode_to_vec();
-        if self == ResponseType::Txn {
-            let range_len = first_fields.encoded_len() + kvs_len + after.len();
-            for (field, len) in [
-                (RESPONSES_FIELD, field_len(range_len)),
-                (RESPONSE_RANGE_FIELD, range_len),
-            ] {
-                encoding::encode_key(field, WireType::LengthDelimited, &mut before);
-                encoding::encode_varint(len as u64, &mut before);
+impl<A: Message + Default> TxnReply<A> {
+    /// Decodes an encoded message if it `is_converted`, that is compressed or sent as JSON.
+    pub fn decoded_if(self, is_converted: bool) -> Self {
+        match self {
+            TxnReply::Encoded(chunks, permit) if is_converted => {
+                let message = A::decode(Bytes::from(chunks.concat()).slice(PREFIX_BYTES..));
+                TxnReply::Whole(Admitted(
+                    message.expect("this member has encoded it"),
+                    Some(permit),
+                ))
             }
+            reply => reply,
         }
-        first_fields.encode_raw(&mut before);
-        (before, after)
     }
+}
 
-    /// Encodes the next keys of `pairs` with their values. Blocking.
-    fn encode_piece(self, pairs: &mut Cursor, bytes_max: u64) -> Result<(Vec<Bytes>, Rest), StoreError> {
-        let mut piece = ChunkEncoder::new(CHUNK_BYTES, CHUNK_BYTES);
-        let rest = pairs.read_piece(bytes_max, &|| false, |pair, value_len| match self {
-            ResponseType::Range | ResponseType::Txn => piece.field(KVS_FIELD, pair),
-            ResponseType::BatchGet => piece.field(ROWS_FIELD, to_row(pair, value_len)),
-        })?;
-        Ok((piece.finish(), rest))
+/// A response whose values are being read, with the permits for its keys and its values.
+struct PendingResponse {
+    layout: ResponseLayout,
+    _permits: [Permit; 2],
+}
+
+impl PendingResponse {
+    async fn next_piece(
+        self,
+        steps: &mut Steps,
+        call: &CallContext,
+    ) -> Result<(Self, Vec<Bytes>), CallError> {
+        steps
+            .run(call, self, |response, tier| response.layout.read_piece(tier))
+            .await
     }
 }
 
@@ -122,49 +99,34 @@ fn record_expired(call: &CallContext, read_hash: u64, error: CallError) {
 }
 
 impl TxnHandler {
-    /// Starts to send the values of `result`, and returns the body of the response. `keys` counts its keys.
-    /// `read_hash` identifies a retry of the request.
+    /// Runs a read-only transaction without nested ones, after its read point.
     ///
-    /// Errors: OVERLOADED; LIMIT_EXCEEDED above 2 GiB. If a value is corrupt, the client is too slow, or
-    /// the response loses its pin, the stream is reset.
-    pub(super) async fn stream(
+    /// Errors: OVERLOADED; LIMIT_EXCEEDED above 2 GiB. A streamed response is reset if a value is corrupt,
+    /// the client is too slow, or the response loses its pin.
+    pub(super) async fn respond<A>(
         self: &Arc<Self>,
-        result: CommandResult,
-        keys: Permit,
+        request: TxnRequest,
         response_type: ResponseType,
-        read_hash: u64,
         mut call: CallContext,
-    ) -> Result<Body, CallError> {
-        // The response keeps GC from deleting files, like a scan.
-        let pin = self.store.reader_pins().register("response");
-        let handle = pin.handle();
+    ) -> Result<TxnReply<A>, CallError> {
+        let read_hash = hash_reads(&request);
+        reject_first_retry(&call, read_hash)?;
+        let this = self.clone();
+        // Part of the step that reads the keys, because a million of them would delay Raft.
+        let lay_out = move |result| {
+            // The response keeps GC from deleting files, like a scan.
+            let pin = this.store.reader_pins().register("response");
+            (
+                pin.handle(),
+                ResponseLayout::new(result, response_type, &this.responder, pin),
+            )
+        };
+        let mut steps = Steps::pooled(&self.readers);
+        let ((handle, layout), keys) = self.read_keys(request, &mut steps, &call, lay_out).await?;
         let expiry = Instant::now() + self.scan_lifetime;
         call.deadline = call.deadline.min(expiry);
         // The request is no longer in memory. Writes and a graceful stop wait for its permit.
         call.permit = None;
-        let header = self.responder.etcd_header(result.revision);
-        let head = match response_type {
-            ResponseType::Range => Vec::new(),
-            ResponseType::Txn => TxnResponse {
-                header: Some(header),
-                succeeded: result.txn.succeeded,
-                responses: Vec::new(),
-            }
-            .encode_to_vec(),
-            ResponseType::BatchGet => BatchGetResponse {
-                header: Some(self.responder.header(result.revision)),
-                rows: Vec::new(),
-            }
-            .encode_to_vec(),
-        };
-        // Runs on a blocking thread, because a million keys would delay Raft.
-        let layout = move || {
-            (
-                ResponseLayout::new(result, pin, head, header, response_type),
-                keys,
-            )
-        };
-        let (layout, keys) = self.readers.run(&call, layout).await?;
         if layout.len > RESPONSE_BYTES_MAX {
             let text = format!(
                 "response too large: {} bytes, limit {RESPONSE_BYTES_MAX}; read fewer keys, or use \
@@ -174,40 +136,56 @@ impl TxnHandler {
             return Err(errors::refused(Reason::LimitExceeded, &text));
         }
         keys.resize(layout.pair_bytes);
-        let bytes = RESPONSE_OVERHEAD_BYTES + layout.largest_value_bytes as u64;
+        let len = layout.len as u64;
+        let held_bytes = if layout.is_whole() {
+            len
+        } else {
+            layout.value_bytes_max
+        };
+        let bytes = held_bytes + len.min(RESPONSE_OVERHEAD_BYTES);
         let reserving = call.reserve_until_deadline(Purpose::Response, bytes);
         let reserved = handle.unless_revoked(reserving).await;
         let values = reserved.map_err(|_| revoked_error(&call))??;
+        let response = PendingResponse {
+            layout,
+            _permits: [keys, values.clone()],
+        };
+        if response.layout.is_whole() {
+            let (_, chunks) = response.next_piece(&mut steps, &call).await?;
+            values.resize(len);
+            return Ok(TxnReply::Encoded(chunks, values));
+        }
         // The Rust client waits beyond its stated deadline while bytes arrive. Other clients cancel the call
         // at their deadline.
         call.deadline = expiry;
         let (writer, body) = ResponseWriter::new(call.account.clone());
         spawn_isolated(
             self.clone()
-                .send(layout, handle, writer, [keys, values], read_hash, call),
+                .send(response, steps, handle, writer, read_hash, call),
         );
-        Ok(body)
+        Ok(TxnReply::Streamed(body))
     }
 
     /// Sends a response. Releases its memory and its files when it was sent, times out, or loses its pin.
     async fn send(
         self: Arc<Self>,
-        layout: ResponseLayout,
+        response: PendingResponse,
+        steps: Steps,
         handle: PinHandle,
         mut writer: ResponseWriter,
-        permits: [Permit; 2],
         read_hash: u64,
         call: CallContext,
     ) {
-        let bytes = layout.len;
-        let writing = handle.unless_revoked(self.write_layout(layout, &mut writer, permits, &call));
+        let bytes = response.layout.len;
+        let writing = handle.unless_revoked(write_pieces(response, steps, &mut writer, &call));
         let error = match timeout_at(call.deadline, writing).await {
-            Ok(Ok(result)) => result.err(),
+            Ok(Ok(Ok(()))) => None,
+            Ok(Ok(Err(error))) if Instant::now() < call.deadline => Some(error),
             Ok(Err(PinRevoked)) => {
                 record_expired(&call, read_hash, revoked_error(&call));
                 Some(revoked_error(&call))
             }
-            Err(_) => {
+            _ => {
                 let address = &call.account.address;
                 tracing::warn!(address, bytes, "streamed response timed out (--scan-lifetime)");
                 if call.dialect.retries_only_unavailable {
@@ -225,54 +203,18 @@ impl TxnHandler {
             .finish(error.map_or(Status::ok(""), |error| call.dialect.status(error)))
             .await;
     }
+}
 
-    async fn write_layout(
-        &self,
-        layout: ResponseLayout,
-        writer: &mut ResponseWriter,
-        permits: [Permit; 2],
-        call: &CallContext,
-    ) -> Result<(), CallError> {
-        writer.start(layout.len).await?;
-        writer.write(&layout.head).await?;
-        let mut gets = layout.gets;
-        let format = layout.response_type;
-        for range in layout.ranges {
-            writer.write(&range.before).await?;
-            if let Some(mut pairs) = range.pairs {
-                let mut rest = Rest::Rows { value_len: 0 };
-                while rest != Rest::Nothing {
-                    let writing =
-                        self.write_piece(format, pairs, CHUNK_BYTES as u64, writer, permits.clone(), call);
-                    (pairs, rest) = writing.await?;
-                }
-            } else {
-                let writing = self.write_piece(format, gets, ONE_ROW, writer, permits.clone(), call);
-                (gets, _) = writing.await?;
-            }
-            writer.write(&range.after).await?;
-        }
-        assert!(
-            !writer.has_partial_message(),
-            "the message length must equal its prefix"
-        );
-        Ok(())
-    }
-
-    /// Reads and sends the next rows of `pairs`, and returns the cursor.
-    async fn write_piece(
-        &self,
-        format: ResponseType,
-        mut pairs: Cursor,
-        bytes_max: u64,
-        writer: &mut ResponseWriter,
-        permits: [Permit; 2],
-        call: &CallContext,
-    ) -> Result<(Cursor, Rest), CallError> {
-        // The thread holds the permits, because it continues if the client disconnects.
-        let read = move || (format.encode_piece(&mut pairs, bytes_max), pairs, permits);
-        let (piece, pairs, _) = self.readers.run(call, read).await?;
-        let (chunks, rest) = piece.map_err(|error| self.responder.store_error(&error))?;
+async fn write_pieces(
+    mut response: PendingResponse,
+    mut steps: Steps,
+    writer: &mut ResponseWriter,
+    call: &CallContext,
+) -> Result<(), CallError> {
+    writer.start(response.layout.len).await?;
+    while !response.layout.is_done() {
+        let chunks;
+        (response, chunks) = response.next_piece(&mut steps, call).await?;
         for chunk in chunks {
             // The writer copies a large value in parts, so that the timeout can free it.
             if chunk.len() > CHUNK_BYTES {
@@ -281,110 +223,10 @@ impl TxnHandler {
                 writer.write_chunk(chunk).await?;
             }
         }
-        Ok((pairs, rest))
     }
-}
-
-/// The parts of a response, without its values.
-struct ResponseLayout {
-    response_type: ResponseType,
-    /// The encoded fields before the first range.
-    head: Vec<u8>,
-    ranges: Vec<RangeLayout>,
-    /// One row for each range that is a get.
-    gets: Cursor,
-    /// `None` if there are no gets.
-    _gets_pin: Option<Arc<ReaderPin>>,
-    /// Size of the encoded message, in bytes.
-    len: usize,
-    /// Memory of the keys, in bytes.
-    pair_bytes: u64,
-    largest_value_bytes: usize,
-}
-
-/// The field `kvs` of a range, and the encoded fields around it.
-struct RangeLayout {
-    before: Vec<u8>,
-    /// `None` for a get.
-    pairs: Option<Cursor>,
-    /// `None` if `pairs` reads no values, and so holds no SuperVersion.
-    _pin: Option<Arc<ReaderPin>>,
-    after: Vec<u8>,
-}
-
-impl ResponseLayout {
-    fn new(
-        result: CommandResult,
-        pin: ReaderPin,
-        head: Vec<u8>,
-        header: ResponseHeader,
-        response_type: ResponseType,
-    ) -> Self {
-        let files = result.super_version.zip(Some(Arc::new(pin)));
-        let gets = result.txn.gets();
-        let (super_version, gets_pin) = files.clone().filter(|_| !gets.is_empty()).unzip();
-        let mut layout = Self {
-            response_type,
-            len: head.len(),
-            head,
-            ranges: Vec::new(),
-            gets: Cursor::over_gets(gets, super_version),
-            _gets_pin: gets_pin,
-            pair_bytes: 0,
-            largest_value_bytes: 0,
-        };
-        for operation in result.txn.operations {
-            let is_get = operation.as_get().is_some();
-            let OperationResult::Range {
-                revision,
-                keys_only,
-                read: RangeRead::Done(selected),
-            } = operation
-            else {
-                unreachable!("a read-only transaction has only ranges, and has read them")
-            };
-            let header = match response_type {
-                ResponseType::Range => header,
-                ResponseType::Txn | ResponseType::BatchGet => inner_header(revision),
-            };
-            layout.add(selected, is_get, header, files.clone().filter(|_| !keys_only));
-        }
-        layout
-    }
-
-    /// Adds a range. `files` is `None` if the response has only its keys.
-    fn add(
-        &mut self,
-        selected: RangeResult,
-        is_get: bool,
-        header: ResponseHeader,
-        files: Option<(Arc<SuperVersion>, Arc<ReaderPin>)>,
-    ) {
-        let (super_version, pin) = files.unzip();
-        let mut kvs_len = 0;
-        for pair @ (key, entry) in &selected.pairs {
-            let value_len = super_version.as_ref().map_or(0, |_| entry.original_len());
-            kvs_len += field_len(if self.response_type == ResponseType::BatchGet {
-                let row = to_row(
-                    entry.key_value(key.clone(), Bytes::new()),
-                    entry.original_len() as u64,
-                );
-                // Protobuf omits an empty value.
-                row.encoded_len() + if value_len > 0 { field_len(value_len) } else { 0 }
-            } else {
-                entry.key_value_len(key, value_len)
-            });
-            self.pair_bytes += pair_bytes(pair);
-            self.largest_value_bytes = self.largest_value_bytes.max(value_len);
-        }
-        let (before, after) = self.response_type.fields_around(&selected, header, kvs_len);
-        self.len += before.len() + kvs_len + after.len();
-        let pairs = (!is_get).then(|| Cursor::over(selected.pairs, super_version));
-        self.ranges.push(RangeLayout {
-            before,
-            pairs,
-            _pin: pin,
-            after,
-        });
-    }
+    assert!(
+        !writer.has_partial_message(),
+        "the message length must equal its prefix"
+    );
+    Ok(())
 }

@@ -30,9 +30,50 @@ fn a_comparison_of_a_number_does_not_log_a_value() {
         let prepared = prepare(
             txn(vec![number], vec![], vec![]),
             &machine.node.store.reader().super_version(),
+            &mut crate::txn::RangeMemory::new(0),
             &|| false,
         );
         assert!(prepared.unwrap().txn.encoded_len() < 100);
+    });
+}
+
+/// Regression: 130 small transactions that compared large values exhausted a member's memory.
+#[test]
+fn compared_values_count_while_they_are_read_and_copied_ones_for_good() {
+    use crate::txn::{PrepareError, RangeError, RangeMemory};
+    Machine::each(|mut machine| {
+        machine.node.put(b"a", &[7; 10_000]);
+        machine.apply();
+        let used = |request, bytes_max| {
+            let mut memory = RangeMemory::new(bytes_max);
+            let super_version = machine.node.store.reader().super_version();
+            match prepare(request, &super_version, &mut memory, &|| false) {
+                Ok(_) => Some(memory.used()),
+                Err(PrepareError::Read(RangeError::TooLarge(_))) => None,
+                Err(error) => panic!("{error}"),
+            }
+        };
+        let differs = compare(
+            "a",
+            CompareResult::NotEqual,
+            CompareTarget::Value,
+            TargetUnion::Value("x".into()),
+        );
+        let compares = txn(vec![differs; 3], vec![], vec![]);
+        assert_eq!(
+            [9_999, 10_000].map(|max| used(compares.clone(), max)),
+            [None, Some(0)]
+        );
+        let keep_value = Op::RequestPut(nezha_api::etcd::PutRequest {
+            key: "a".into(),
+            ignore_value: true,
+            ..Default::default()
+        });
+        let copies = txn(vec![], vec![keep_value.clone()], vec![keep_value]);
+        assert_eq!(
+            [19_999, 20_000].map(|max| used(copies.clone(), max)),
+            [None, Some(20_000)]
+        );
     });
 }
 

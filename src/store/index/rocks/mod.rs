@@ -287,7 +287,9 @@ impl Index for RocksIndex {
         };
         // `commit` sets this before it writes: if it is unchanged, the entry is not newer than `revision`.
         let is_current = self.committing_revision.load(Ordering::SeqCst) == revision;
-        Ok(is_current.then_some((revision, entry)))
+        // An entry that was written by then and still exists was the one at `revision` too.
+        let is_old = entry.as_ref().is_some_and(|entry| entry.mod_revision <= revision);
+        Ok((is_current || is_old).then_some((revision, entry)))
     }
 
     fn nonblocking(&self) -> Option<&dyn NonBlockingIndex> {

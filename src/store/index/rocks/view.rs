@@ -111,6 +111,14 @@ impl IndexView for RocksView<'_> {
         found.map(|bytes| decode_entry(self.dir, &bytes)).transpose()
     }
 
+    fn get_nonblocking(&self, key: &[u8]) -> Result<Option<IndexEntry>, IndexError> {
+        let found = self
+            .rocks_snapshot
+            .get_pinned_opt(format::user_key(key), memory_only_reads())
+            .map_err(|e| engine_error("get", self.dir, &e))?;
+        found.map(|bytes| decode_entry(self.dir, &bytes)).transpose()
+    }
+
     fn scan(
         &self,
         range: &ScanRange,
@@ -187,7 +195,7 @@ impl IndexView for RocksView<'_> {
         let target = format::history_key(bucket, key);
         if reverse {
             rows.seek_for_prev(&target);
-        } else {
+        } else if !steps_to(rows, &target) {
             rows.seek(&target);
         }
         rows.status().map_err(|e| engine_error("seek", self.dir, &e))?;
@@ -201,6 +209,16 @@ impl IndexView for RocksView<'_> {
     fn dir(&self) -> &Path {
         self.dir
     }
+}
+
+/// Moves `rows` one row towards `target`, and returns whether that is where a seek would end. A scan of
+/// deleted keys reads their shortcuts one after another, and a step costs a fraction of a seek.
+fn steps_to(rows: &mut DBRawIterator<'_>, target: &[u8]) -> bool {
+    if rows.key().is_none_or(|key| key >= target) {
+        return false;
+    }
+    rows.next();
+    rows.key().is_some_and(|key| key >= target)
 }
 
 pub(super) fn decode_entry(dir: &Path, bytes: &[u8]) -> Result<IndexEntry, IndexError> {

@@ -3,7 +3,7 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
-use nezha_store::PinnedView;
+use nezha_store::{PinnedView, ReadTier};
 
 use super::RunningScan;
 
@@ -11,7 +11,7 @@ impl RunningScan {
     /// Reads the rest of the range from the current state, but keeps the revision of the header.
     pub(super) fn continue_in_newest_state(&mut self) {
         let plan = &mut self.plan;
-        let view = PinnedView::of(self.kv.store.super_version());
+        let view = PinnedView::of(self.kv.store.super_version(), ReadTier::DISK);
         let (Ok(view), rows @ 1..) = (view, std::mem::take(&mut self.rows)) else {
             return;
         };

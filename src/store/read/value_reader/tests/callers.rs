@@ -4,7 +4,7 @@ use super::{Counts, Setup, key, scattered};
 use crate::handles::hasher::StateHash;
 use crate::index::ScanRange;
 use crate::txn::{OperationResult, RangeRead, RangeResult, TxnResult};
-use crate::{Cursor, HashOptions};
+use crate::{Cursor, HashOptions, ReadTier};
 
 #[test]
 fn the_gets_of_a_transaction_are_prefetched_together_and_are_no_scan() {
@@ -31,14 +31,10 @@ fn the_gets_of_a_transaction_are_prefetched_together_and_are_no_scan() {
     for is_cold in [true, false] {
         counts.reset(is_cold);
         let mut gets = Cursor::over_gets(txn.gets(), Some(super_version.clone()));
-        gets.rest(&|| false).unwrap();
-        let prefetched = Counts::get(&counts.prefetch_bytes);
-        assert_eq!(prefetched >= 4 * 2000, is_cold);
         for number in [9_u8, 3, 9, 100] {
-            let mut values = Vec::new();
-            gets.read_piece(0, &|| false, |row, _| values.push(row.value.to_vec()))
-                .unwrap();
-            assert_eq!(values, [vec![number; 2000]]);
+            let (row, _) = gets.next_row(u64::MAX, ReadTier::DISK).unwrap().unwrap();
+            assert_eq!(row.value, vec![number; 2000]);
+            assert_eq!(Counts::get(&counts.prefetch_bytes) >= 4 * 2000, is_cold);
         }
     }
     assert_eq!(super_version.scan_credit.total_bytes(), 0);

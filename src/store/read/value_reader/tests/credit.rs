@@ -37,11 +37,16 @@ fn one_miss_does_not_make_the_rest_of_a_scan_count_as_cold() {
     let Setup { counts, node, .. } = scattered(1000, 4000);
     counts.reset(true);
     let mut pushed = 0;
-    drain(push_first(&node, 1000, |_| {
+    drain(push_first(&node, 1000, |reader| {
+        while reader.pop().unwrap().is_some() {}
         pushed += 1;
         counts.reset(pushed < 100);
     }));
-    assert!(credit(&node) < 100 * 4096 + 900 * 512, "{}", credit(&node));
+    let earned = credit(&node);
+    assert!(
+        (50 * 4096 + 700 * 512..100 * 4096 + 900 * 512).contains(&earned),
+        "{earned}"
+    );
 }
 
 /// Regression: a scan from the disk earned as little as one from memory.

@@ -85,10 +85,11 @@ fn scattered_values_are_prefetched() {
     let Setup { counts, node, .. } = scattered(2000, 2000);
     counts.reset(true);
     let mut reader = push_first(&node, 100, |_| ());
-    assert_eq!(Counts::get(&counts.reads), 0);
+    reader.pop().unwrap().unwrap();
+    assert_eq!(Counts::get(&counts.reads), 1);
     let prefetched = Counts::get(&counts.prefetches);
     assert!(prefetched > 80, "{prefetched} prefetches");
-    assert_eq!(pop_available(&mut reader), 100);
+    assert_eq!(pop_available(&mut reader), 99);
     assert_eq!(Counts::get(&counts.reads), prefetched);
     let bytes = Counts::get(&counts.read_bytes);
     assert!(bytes < 110 * 2100, "{bytes} bytes for 100 rows");
@@ -128,8 +129,7 @@ fn long_records_are_prefetched_but_read_only_when_they_are_popped() {
         assert!(Counts::get(&counts.read_bytes) / MIB <= popped);
         popped += pop_available(reader) as u64;
         if popped > 0 {
-            // The first record is not prefetched.
-            assert_eq!(1 + Counts::get(&counts.prefetch_bytes) / MIB - popped, 4);
+            assert_eq!(Counts::get(&counts.prefetch_bytes) / MIB - popped, 4);
         }
     });
     assert_eq!((popped, pop_available(&mut reader)), (7, 5));

@@ -64,7 +64,7 @@ fn scans_and_gc_change_the_activity_and_gets_do_not() {
     let mut has_changed = || std::mem::replace(&mut before, node.store.activity()) != before;
     node.store.reader().super_version().get(&key(5)).unwrap();
     assert!(!has_changed());
-    push_first(&node, 10, |_| {});
+    push_first(&node, 10, |_| {}).pop().unwrap();
     assert!(has_changed());
     run_gc(&node, 2);
     assert!(has_changed());
