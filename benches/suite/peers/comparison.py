@@ -13,7 +13,7 @@ from report.figures import Figures, Table, highest, of, text_of
 from stage import Stage
 from units import MIB, number, parse_size, size_name, sizes, words
 
-MODES = {"peers": {"help": "Nezha, PostgreSQL, MongoDB, NATS and Ceph with large values; 15 minutes"}}
+MODES = {"peers": {"help": "Nezha, PostgreSQL, MongoDB, NATS and Ceph with large values; 25 minutes"}}
 METHOD = """\
 Each run starts three members of one store, with its default compression, and the stores take turns. The clients
 load new keys, once for each value format and size. After each load, all members write what they have postponed,
@@ -238,6 +238,6 @@ def add_options(add, _mode):
     add("--volume", "256MiB", f"bytes of each load; at least {PUTS_PER_CLIENT_MIN} values per client", type=parse_size)
     add("--clients", 128, "clients that put and get")
     add("--connections", 4, "connections of Nezha's load generator")
-    add("--seconds", 1.25, "measured time of gets and of scans")
+    add("--seconds", 5.0, "measured time of gets and of scans")
     add("--warmup", 0.25, "seconds of gets or scans before each measurement")
     add("--repetitions", 3, "runs of each system")

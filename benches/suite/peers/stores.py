@@ -128,6 +128,9 @@ class Nezha(Store, clusters.Nezha):
         if operation == "get-all":
             operation = "get"
             properties |= {"requestdistribution": "sequential", "operationcount": dataset.keys}
+        else:
+            # The load generator of the other stores also checks only lengths.
+            properties["verifycontent"] = "false"
         result = self.stage.load(self, operation, dataset.size, clients, seconds, dataset.keys, warmup, **properties)
         if result["failed"]:
             raise Failed(f"{result['failed']} requests to Nezha failed: {result['errors']}")

@@ -70,6 +70,7 @@ fn records() -> Records {
         field_count: 10,
         field_lengths: Lengths::Constant(100),
         value_format: ValueFormat::Random,
+        verifies_content: true,
     })
 }
 

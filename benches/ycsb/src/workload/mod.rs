@@ -185,6 +185,7 @@ fn layout(p: &mut Properties) -> Result<Layout, BenchError> {
         field_count: field_count as usize,
         field_lengths,
         value_format,
+        verifies_content: p.flag("verifycontent")?.unwrap_or(true),
     })
 }
 

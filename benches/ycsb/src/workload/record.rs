@@ -32,6 +32,8 @@ pub(crate) struct Layout {
     /// Bytes of each field.
     pub(crate) field_lengths: Lengths,
     pub(crate) value_format: ValueFormat,
+    /// Otherwise only the length of a value is checked.
+    pub(crate) verifies_content: bool,
 }
 
 impl Layout {
@@ -138,6 +140,9 @@ impl Records {
                 value.len()
             ));
         }
+        if !self.layout.verifies_content {
+            return Ok(());
+        }
         let hash = hash_bytes(key);
         for field in 0..self.layout.field_count {
             let (bytes, rest) = value.split_at(self.length(key, field));
@@ -188,6 +193,7 @@ mod tests {
             field_count,
             field_lengths: Lengths::Constant(field_length as u64),
             value_format: ValueFormat::Random,
+            verifies_content: true,
         }
     }
 
@@ -242,6 +248,17 @@ mod tests {
             .map(|at| at / 100)
             .collect();
         assert_eq!(changed, BTreeSet::from([3]));
+    }
+
+    #[test]
+    fn without_verifying_content_only_another_length_is_refused() {
+        let records = Records::new(Layout {
+            verifies_content: false,
+            ..layout(4, 64)
+        });
+        let key = records.key(1);
+        assert_eq!(records.check(&key, &[0; 256]), Ok(()));
+        assert!(records.check(&key, &[0; 255]).is_err());
     }
 
     #[test]

@@ -137,6 +137,7 @@ mod tests {
             field_count: 2,
             field_lengths: Lengths::Constant(20),
             value_format: ValueFormat::Random,
+            verifies_content: true,
         })
     }
 
