@@ -13,6 +13,7 @@ import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import breadth
 import plan
 from clusters import NODES, Failed, Nezha, say, wait_for, waits_for_disk
 from plan import KILLS, OVER_TIME, PARTS, PHASES, PUBLISHED_SECONDS, RAW, scan_clients_of, turn_of
@@ -20,7 +21,7 @@ from report.figures import Figures
 from report.tables import tables
 from scale.memory_limit import MemoryLimit, drop_page_cache
 from stage import Stage, add_load_options, figures_of, sampling
-from units import MIB, median, parse_size, size_name, sizes, words
+from units import MIB, integers, median, parse_size, size_name, sizes, words
 
 METHOD = """\
 Each system runs as three server processes on the loopback interface of one machine, and shares the cores with
@@ -90,6 +91,7 @@ PAPER = {
     "etcd_sizes": "none",
     "time_systems": "nezha,original:tuned",
     "failover_systems": "nezha",
+    "breadth_keys": "none",
     "sizes": "1KiB,4KiB,16KiB,64KiB,256KiB",
     "volume": "4GB",
     "keys_max": 2_000_000,
@@ -110,6 +112,7 @@ BENCH = {
     "etcd_sizes": "256,4KiB,64KiB",
     "time_systems": "nezha-etcd,etcd",
     "failover_systems": "nezha,etcd",
+    "breadth_keys": "20000,200000",
     "sizes": "256,4KiB",
     "volume": "128MiB",
     "keys_max": 100_000,
@@ -130,7 +133,7 @@ MODES = {
     "bench": BENCH,
     "paper-short": PAPER | SHORT | PAPER_SHORT,
     "short": BENCH | SHORT | {"help": "etcd's client with values of 256 B; seven minutes"}
-    | {"sizes": "none", "etcd_sizes": "256"},
+    | {"sizes": "none", "etcd_sizes": "256", "breadth_keys": "none"},
 }
 
 
@@ -141,6 +144,8 @@ class Suite(Stage):
         """Runs one turn on a new cluster, and returns its measurements."""
         if turn.system == RAW:
             return self.raw(turn)
+        if turn.part == "breadth":
+            return breadth.measure(self, turn.size)
         parts = {"ycsb": self.workloads, "time": self.over_time, "failover": self.failover}
         parts["etcd"] = self.etcd_client
         with contextlib.ExitStack() as stack:
@@ -486,6 +491,8 @@ def summary(measured):
         return f"FAILED: {measured['failed']}"
     if "failovers" in measured:
         return f"median {median(measured['failovers']):.2f} s"
+    if "kvctl" in measured:
+        return f"{sum(measured['kvctl'].values()):.1f} s"
     if "disk_mb" in measured:
         return f"{measured['disk_mb']:,.0f} MB/s"
     if "scan-cached" in measured["ops"]:
@@ -494,7 +501,8 @@ def summary(measured):
 
 
 def tables_of(results):
-    return tables(Figures(results.lines))
+    figures = Figures(results.lines)
+    return tables(figures) + list(filter(None, [breadth.table(figures)]))
 
 
 def add_options(add, mode):
@@ -517,6 +525,7 @@ def add_options(add, mode):
     add("--memory-limit", "1536MiB", "memory of all three processes and their page cache", type=parse_size)
     add("--time-systems", default["time_systems"], "systems for overwrites over time, or none", type=words)
     add("--failover-systems", default["failover_systems"], "systems for failovers, or none", type=words)
+    add("--breadth-keys", default["breadth_keys"], "numbers of keys for timing kvctl's commands, or none", type=integers)
     add("--volume", default["volume"], "bytes to load before the measurements", type=parse_size)
     add("--puts", default["puts"], "measure puts as this load, or in a later phase", choices=["load", "phase"])
     add("--keys-max", default["keys_max"], "maximum number of keys to load")

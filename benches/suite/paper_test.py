@@ -26,7 +26,7 @@ from scale import memory_limit
 
 RECORDED = pathlib.Path(__file__).parent / "report/testdata/bench.jsonl"
 PUBLISHED = pathlib.Path(__file__).parents[1] / "results"
-ONLY_SIZES = "--time-systems none --failover-systems none --etcd-sizes none --repetitions 2".split()
+ONLY_SIZES = "--time-systems none --failover-systems none --etcd-sizes none --breadth-keys none --repetitions 2".split()
 LATENCY = {"latency_us": {"p99": 1}}
 HAS_PLOTS = all(map(importlib.util.find_spec, ("jinja2", "matplotlib")))
 

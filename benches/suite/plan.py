@@ -17,7 +17,7 @@ PHASES = {
 }
 # Name of the pseudo-system for measurements of the raw disk and network.
 RAW = "raw"
-PARTS = [*PHASES, "sizes", "memory", "scan", "time", "failover"]
+PARTS = [*PHASES, "sizes", "memory", "scan", "time", "failover", "breadth"]
 # Systems of the part `etcd`, and the maximum number of keys, which etcd loads in about two seconds.
 ETCD_SYSTEMS, ETCD_KEYS_MAX = ("nezha-etcd", "etcd"), 10_000
 # Minimum length of a phase whose result may be published, in seconds.
@@ -30,7 +30,7 @@ KILLS = 7
 
 @dataclasses.dataclass(frozen=True, order=True)
 class Turn:
-    """One system in one part of the suite. `size` is the value size in bytes."""
+    """One system in one part of the suite. `size` is the value size in bytes, or the keys of `breadth`."""
 
     part: str
     system: str
@@ -66,6 +66,7 @@ def cells_of(options, repetition):
     if repetition == 0:
         # One turn for each system, because it contains repetitions.
         cells.append(("failover", 0, options.failover_systems))
+    cells += [("breadth", keys, ["nezha"]) for keys in options.breadth_keys]
 
     def further_systems(part, size):
         is_compared = repetition == 0 and size == options.ycsb_size and part in ("sizes", "scan", "ycsb")
