@@ -49,7 +49,7 @@ COMMANDS = [
     Command("ttl", "ttl {key}", floor="get"),
     Command("history", "history {key}", floor="get"),
     Command("lease grant", "lease grant 1", "lease grant 1"),
-    Command("lock", "lock name true", "lock name true"),
+    Command("lock", "lock name -- true", "lock name true"),
     Command("scan", "scan k/", "get k/ --prefix"),
     Command("scan --revision", "scan k/ --revision {old}", "get k/ --prefix --rev {old}"),
     Command("ls", "ls k/", "get k/ --prefix --keys-only"),
