@@ -325,7 +325,9 @@ impl ShortageRounds {
             let is_busy = shortage.is_moving && transfer_time < SHORTAGE_MIN;
             // Cutting off such a reader would only replace a running call with a similar one.
             let is_similar = is_reader && held <= 2 * waiter.wanted;
-            let is_spared = is_busy || is_similar && is_recent(self.moved_at) && is_recent(progress.fast_at);
+            // Without an unfinished message, a client only waits for our own work, however long that takes.
+            let keeps_up = client.get(Count::Unfinished) == 0 || is_recent(progress.fast_at);
+            let is_spared = is_busy || is_similar && keeps_up && is_recent(self.moved_at);
             let is_user_above = shortage.users_above_share.contains(&client.user());
             let cause = if held > claim.held_max && !is_spared && (is_user_above || !has_user_above) {
                 Cause::AboveShare

@@ -149,6 +149,18 @@ async fn busy_connections_take_turns_without_a_cut_off() {
     assert!(cut_off(&all).is_empty());
 }
 
+/// Regression: clients whose transactions compared large values were cut off for each other.
+#[tokio::test(start_paused = true)]
+async fn connections_that_only_wait_for_the_member_take_turns_without_a_cut_off() {
+    let all = accounts::<40>();
+    let compare = async |account: &Account| {
+        let _permit = account.acquire_until(Purpose::Keys, 17 * MIB, None).await;
+        sleep(Duration::from_secs(2)).await;
+    };
+    join_all(all.iter().map(compare)).await;
+    assert!(cut_off(&all).is_empty());
+}
+
 #[tokio::test(start_paused = true)]
 async fn each_purpose_and_the_small_connections_have_a_reserve() {
     let [large, small] = &accounts();
