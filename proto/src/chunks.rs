@@ -21,7 +21,7 @@ pub const CHUNK_BYTES: usize = 256 << 10;
 /// A stream encodes its ready messages together until they have this size, in bytes.
 const BATCH_BYTES: usize = 32 << 10;
 /// Size of the prefix of a gRPC message, in bytes.
-const PREFIX_BYTES: usize = 5;
+pub const PREFIX_BYTES: usize = 5;
 
 /// A message whose long values can become chunks.
 pub trait EncodeChunks: Message {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http_body_util::BodyExt;
+use nezha_api::chunks::PREFIX_BYTES;
 use nezha_transport::MemberChannel;
 use parking_lot::Mutex;
 use prost::Message;
@@ -15,9 +16,6 @@ use tonic::body::Body;
 use tonic::codegen::http::{self, StatusCode};
 use tonic::{Code, Response, Status, Streaming};
 use tower::util::MapResponse;
-
-/// Size of the prefix of a gRPC message, in bytes.
-const PREFIX_BYTES: usize = 5;
 
 type HttpResponse = http::Response<Body>;
 

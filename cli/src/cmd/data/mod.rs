@@ -14,3 +14,6 @@ pub mod tree;
 pub mod txn;
 pub mod undo;
 pub mod watch;
+
+/// The default of kvd's `--max-txn-ops`.
+const TXN_OPS_DEFAULT: usize = 128;

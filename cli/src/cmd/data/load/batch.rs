@@ -5,8 +5,6 @@ use nezha_api::etcd::request_op::Request;
 use nezha_api::etcd::{KeyValue, PutRequest, RequestOp, TxnRequest};
 use nezha_client::{Client, ClientError};
 
-/// Maximum number of puts in a transaction: the default of `--max-txn-ops`.
-pub const TXN_PUTS_MAX: usize = 128;
 /// Maximum size of a transaction with several puts, in bytes.
 const TXN_BYTES_MAX: usize = 4 << 20;
 /// Number of concurrent requests about leases.

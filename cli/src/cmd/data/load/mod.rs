@@ -22,10 +22,11 @@ use nezha_client::{Client, ClientError, ClientOptions};
 use nezha_support::errln;
 use serde::Serialize;
 
+use super::TXN_OPS_DEFAULT;
 use crate::context::Context;
 use crate::error::{CliError, Exit, exit_of};
 use crate::output::{format_bytes, progress_bar, show};
-use batch::{CONCURRENT_LEASES, TXN_PUTS_MAX, is_key_error, pair_bytes, write_first};
+use batch::{CONCURRENT_LEASES, is_key_error, pair_bytes, write_first};
 use rows::{InputRow, Rows};
 
 const EXAMPLES: &str = r#"Examples:
@@ -153,7 +154,7 @@ impl Loader<'_> {
             self.skip_ended_leases(&mut page).await?;
             let (pairs, origins) = deduplicate(page);
             self.update(|counts| counts.unknown = count_rows(&origins));
-            let batches = pairs.chunks(TXN_PUTS_MAX).zip(origins.chunks(TXN_PUTS_MAX));
+            let batches = pairs.chunks(TXN_OPS_DEFAULT).zip(origins.chunks(TXN_OPS_DEFAULT));
             let results = join_all(batches.map(|(pairs, origins)| self.write_batch(pairs, origins))).await;
             if let Some((origin, error)) = results.into_iter().find_map(Result::err) {
                 self.update(|counts| counts.complete_lines = origin.first_line - 1);

@@ -8,11 +8,11 @@ use nezha_api::v1::{BatchGetRequest, Row, ScanRequest};
 use nezha_client::{Client, ClientError};
 use prost::bytes::Bytes;
 
+use crate::cmd::data::TXN_OPS_DEFAULT;
+
 /// Page limits. The last row may take a page over the byte limit.
 const PAGE_ROWS_MAX: u64 = 10_000;
 pub const PAGE_BYTES_MAX: u64 = 4 << 20;
-/// The default of `--max-txn-ops`.
-pub const BATCH_KEYS_DEFAULT: usize = 128;
 /// Number of batch gets in flight.
 const CONCURRENT_BATCHES: usize = 8;
 
@@ -39,7 +39,7 @@ impl PageReader {
                 ..request
             }),
             popped: 0,
-            batch_keys: BATCH_KEYS_DEFAULT,
+            batch_keys: TXN_OPS_DEFAULT,
         }
     }
 

@@ -14,7 +14,7 @@ use super::changes::KeyDiff;
 use super::deletes::Deletes;
 use super::pages::PageReader;
 use super::plan::{BatchLimits, Plan, Planner, Step};
-use super::writer::{KEY_HAS_CHANGED, Writer, explain};
+use super::writer::{KEY_HAS_CHANGED, Writer, explain, rounds};
 use crate::cmd::data::del::hint::{probe_revision, undelete_command};
 use crate::cmd::data::del::range::{delete_request, key_after, scan_request, select};
 use crate::context::Context;
@@ -192,32 +192,48 @@ impl Undelete<'_> {
         let current = probe_revision(client, &self.range, 0).await?;
         self.deletes.catch_up(current).await?;
         let mut in_flight = None;
-        for batch in plan.into_batches(limits) {
-            let batch = batch?;
-            writer.set_resume(format!("run {}", self.command_from(&batch[0].key)));
-            // An interrupt exits here, between two batches. The printed command would otherwise take the keys
+        for steps in rounds(plan, limits) {
+            let steps = steps?;
+            writer.set_resume(format!("run {}", self.command_from(&steps[0].key)));
+            // An interrupt exits here, between two rounds. The printed command would otherwise take the keys
             // of the last one for conflicts.
             drop(in_flight.take());
             in_flight = Some(self.context.progress.delay_exit().await);
             let is_deleted_again = |step: &Step| self.deletes.is_deleted_again(&step.key);
-            let (conflicts, batch): (Vec<_>, _) = batch.into_iter().partition(is_deleted_again);
+            let (conflicts, steps): (Vec<_>, _) = steps.into_iter().partition(is_deleted_again);
             for step in conflicts {
                 writer.conflict(&step.key, KEY_HAS_CHANGED);
             }
-            let Some((revision, steps)) = writer.write(batch).await? else {
-                continue;
-            };
-            // A put and a delete can still slip in between the check above and the transaction.
+            let round = writer.write_round(steps, limits).await;
+            if let Some((key, _)) = &round.failure {
+                writer.set_resume(format!("run {}", self.command_from(key)));
+            }
+            let retracted = self.retract_deleted_again(round.txns, writer).await;
+            if let Some((_, error)) = round.failure {
+                return Err(error.into());
+            }
+            retracted?;
+        }
+        self.context.progress.set("the undelete has finished");
+        Ok(())
+    }
+
+    /// Takes back the keys of `txns` for which a put and a delete have slipped in after the last check.
+    async fn retract_deleted_again(
+        &mut self,
+        txns: Vec<(u64, Vec<Step>)>,
+        writer: &mut Writer<'_>,
+    ) -> Result<(), CliError> {
+        for (revision, steps) in txns {
             self.deletes.catch_up(revision).await?;
             for Step { key, .. } in steps {
                 if self.deletes.is_deleted_again(&key) {
                     let is_restored = Condition::ModRevision(revision);
-                    client.delete_if(key.clone(), is_restored).await?;
+                    self.context.client.delete_if(key.clone(), is_restored).await?;
                     writer.retract(&key);
                 }
             }
         }
-        self.context.progress.set("the undelete has finished");
         Ok(())
     }
 

@@ -4,6 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::fmt;
 
+use futures::FutureExt;
 use futures::future::join_all;
 use indicatif::ProgressBar;
 use nezha_api::errors::Reason;
@@ -14,8 +15,8 @@ use nezha_client::{Client, ClientError};
 use nezha_support::errln;
 use prost::bytes::Bytes;
 
-use super::pages::BATCH_KEYS_DEFAULT;
 use super::plan::{BatchLimits, LeaseCache, Plan, Step};
+use crate::cmd::data::TXN_OPS_DEFAULT;
 use crate::context::Context;
 use crate::error::{CliError, Exit};
 use crate::output::progress_bar;
@@ -61,6 +62,21 @@ impl fmt::Display for Counts {
             self.written, self.skipped, self.conflicts
         )
     }
+}
+
+/// The result of transactions that were in flight together.
+#[derive(Default)]
+pub struct Round {
+    /// The revision and the steps of each one that has succeeded, by ascending revision.
+    pub txns: Vec<(u64, Vec<Step>)>,
+    /// The first key of those that have failed, and the worst error.
+    pub failure: Option<(Bytes, ClientError)>,
+}
+
+/// Splits a plan into the steps that may be in flight together.
+pub fn rounds(plan: Plan, limits: BatchLimits) -> impl Iterator<Item = Result<Vec<Step>, CliError>> {
+    let keys = CONCURRENT_TXNS * limits.keys;
+    plan.into_batches(BatchLimits { keys, ..limits })
 }
 
 /// Writes the batches of a plan.
@@ -122,29 +138,42 @@ impl<'a> Writer<'a> {
         self.report();
     }
 
-    /// Writes all steps, with several transactions in flight.
+    /// Writes all steps.
     pub async fn write_all(&self, plan: Plan, limits: BatchLimits) -> Result<(), CliError> {
-        let keys = CONCURRENT_TXNS * limits.keys;
-        for steps in plan.into_batches(BatchLimits { keys, ..limits }) {
-            let mut steps = steps?.into_iter().peekable();
-            let mut writes = Vec::new();
-            while steps.peek().is_some() {
-                writes.push(self.write(steps.by_ref().take(limits.keys).collect()));
-            }
-            // After an error the others still finish, so that their outcomes are known.
-            let errors = join_all(writes).await.into_iter().filter_map(Result::err);
-            // An unknown outcome decides the exit code.
-            let is_known = |error: &ClientError| !matches!(error, ClientError::OutcomeUnknown { .. });
-            if let Some(error) = errors.min_by_key(is_known) {
+        for round in rounds(plan, limits) {
+            if let Some((_, error)) = self.write_round(round?, limits).await.failure {
                 return Err(error.into());
             }
         }
         Ok(())
     }
 
+    /// Writes one of the [`rounds`], with all its transactions in flight. After an error the others still
+    /// finish, so that their outcomes are known.
+    pub async fn write_round(&self, steps: Vec<Step>, limits: BatchLimits) -> Round {
+        let mut steps = steps.into_iter().peekable();
+        let mut writes = Vec::new();
+        while let Some(first) = steps.peek().map(|step| step.key.clone()) {
+            let batch = steps.by_ref().take(limits.keys).collect();
+            writes.push(self.write(batch).map(|result| (first, result)));
+        }
+        let mut round = Round::default();
+        for (first, result) in join_all(writes).await {
+            match (result, &mut round.failure) {
+                (Ok(txn), _) => round.txns.extend(txn),
+                (Err(error), None) => round.failure = Some((first, error)),
+                // An unknown outcome decides the exit code.
+                (Err(error @ ClientError::OutcomeUnknown { .. }), Some((_, worst))) => *worst = error,
+                (Err(_), Some(_)) => {}
+            }
+        }
+        round.txns.sort_by_key(|(revision, _)| *revision);
+        round
+    }
+
     /// Writes a batch in one transaction, which it repeats without the keys that have a conflict. Returns
     /// the revision and the steps of the transaction, unless no key is left.
-    pub async fn write(&self, mut batch: Vec<Step>) -> Result<Option<(u64, Vec<Step>)>, ClientError> {
+    async fn write(&self, mut batch: Vec<Step>) -> Result<Option<(u64, Vec<Step>)>, ClientError> {
         while !batch.is_empty() {
             self.unknown.update(|keys| keys + batch.len());
             self.report();
@@ -266,7 +295,7 @@ async fn probe_txn_keys(client: &Client, key: &Bytes, keys: usize) -> Result<usi
         };
         match client.txn(probe).await {
             Err(error) if keys > 1 && error.reason() == Some(Reason::InvalidRequest) => {
-                keys = (keys / 2).min(BATCH_KEYS_DEFAULT);
+                keys = (keys / 2).min(TXN_OPS_DEFAULT);
             }
             result => return result.map(|_| keys),
         }
