@@ -80,6 +80,7 @@ section() {
         if [ -n "${NEZHA_TEST_ALL:-}" ]; then
             run target/release/nezha-sim --jobs "$(nproc)" --seeds 1500
             run target/release/nezha-sim --jobs "$(nproc)" --seeds 100 --schedule ordinary-day
+            run target/release/nezha-sim --jobs "$(nproc)" --seeds 200 --schedule full-disks
         fi
         ;;
     process) run nextest "($PROCESS) - $NEIGHBOUR - $S3" ;;

@@ -16,12 +16,15 @@ reachable="ack-before-fsync apply-before-commit flush-without-log purge-past-flu
     compared-value-outdated snapshot-misses-users token-outlives-password restore-keeps-revision"
 # These bugs need slow links or disks. Quick runs find the others sooner, because they have more operations.
 slow="late-vote-dropped late-heartbeat-dropped"
+full="discarded-store-is-used"
 failed=0
-bugs=${*:-$reachable $slow}
+bugs=${*:-$reachable $slow $full}
 for bug in $bugs; do
     conditions=(--conditions 0/0)
     if [[ " $slow " == *" $bug "* ]]; then
         conditions=()
+    elif [[ " $full " == *" $bug "* ]]; then
+        conditions+=(--schedule full-disks)
     fi
     if ! NEZHA_PLANTED_BUG=$bug target/planted/nezha-sim --seeds 1..501 --until-found "${conditions[@]}"; then
         failed=1

@@ -5,7 +5,8 @@
 //!
 //! The index and the value segments live in `store-<n>/`, apart from the log, which survives a snapshot
 //! install. A received snapshot is built in `store-<n+1>/`, and replacing the CURRENT file switches to it
-//! atomically, so a crash always leaves one complete store.
+//! atomically, so a crash always leaves one complete store. If the disk cannot hold both, the old store is
+//! first replaced by one without keys: see `snapshot/discard.rs`.
 #![forbid(unsafe_code)]
 
 #[macro_use(planted)]
@@ -38,7 +39,7 @@ use nezha_vlog::{Log, LogId, RecoveryReport, SegmentId, Writer};
 use parking_lot::Mutex;
 
 use crate::data_dir::{DataDir, io_error};
-use crate::index::{Engine, Index};
+use crate::index::{DiscardedIndex, Engine, Index};
 use crate::system::auth::AuthState;
 use crate::system::{Alarms, Backups, ImportState};
 
@@ -399,7 +400,10 @@ fn open_super_version(
     let values_dir = data.values_dir(number);
     let values = ValueSegments::open(data.fs(), &values_dir, log.file_cache())
         .map_err(|e| StoreError::values(&values_dir, e))?;
-    let index = engine.open(&data.index_dir(number), budget)?;
+    let mut index = engine.open(&data.index_dir(number), budget)?;
+    if index.state().is_discarded && !planted!("discarded-store-is-used") {
+        index = Arc::new(DiscardedIndex(index));
+    }
     Ok(SuperVersion {
         scan_credit: Arc::default(),
         waiting_gets: Arc::default(),

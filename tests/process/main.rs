@@ -41,6 +41,7 @@ mod backup;
 /// Gc, limits on disk space, and full disks.
 mod disk_space {
     mod defrag;
+    mod full_cluster;
     mod full_disk;
     mod gc;
     mod gc_raft;

@@ -32,6 +32,8 @@ const NAMES: &[&str] = &[
     "repair-other-version",
     // CURRENT is deleted before the new one is written.
     "install-not-atomic",
+    // A discarded store is read and changed like an empty one.
+    "discarded-store-is-used",
     // The comparisons of a transaction see its first write.
     "txn-compares-own-write",
     // Apply uses the leader's comparison of a value even if the key has changed since.

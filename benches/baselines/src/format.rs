@@ -253,6 +253,7 @@ mod tests {
             keys: 5,
             live_bytes: 6,
             saved_bytes: 0,
+            is_discarded: false,
             next_value_segment: 7,
             feature_level: 9,
             history: Default::default(),

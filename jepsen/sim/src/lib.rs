@@ -10,6 +10,7 @@ mod checks;
 mod clients;
 mod env;
 mod faults;
+mod full_disks;
 pub mod many;
 mod operator;
 mod ordinary_day;

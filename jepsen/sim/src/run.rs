@@ -22,10 +22,10 @@ use crate::clients::Clients;
 use crate::env::host::{Bootstrap, Host};
 use crate::env::net::client_addr;
 use crate::operator::{self, OperatorQueue};
-use crate::ordinary_day;
 use crate::plan::{self, Conditions, Schedule};
 use crate::runner::{Runner, record_panics};
 use crate::signals::Signals;
+use crate::{full_disks, ordinary_day};
 
 pub use crate::runner::{RunOptions, RunResult};
 
@@ -64,7 +64,7 @@ pub fn run(options: &RunOptions) -> RunResult {
     let members = if rng.random_ratio(1, 5) { 5 } else { 3 };
     let names: Vec<String> = (1..=members).map(|number| format!("n{number}")).collect();
     let conditions = options.conditions.unwrap_or_else(|| match options.schedule {
-        Schedule::Mixed => Conditions::draw(options.seed, members),
+        Schedule::Mixed | Schedule::FullDisks => Conditions::draw(options.seed, members),
         Schedule::PowerCuts | Schedule::OrdinaryDay => Conditions::default(),
     });
     let builder = draw_network(&mut rng, conditions);
@@ -73,6 +73,7 @@ pub fn run(options: &RunOptions) -> RunResult {
         Schedule::Mixed => plan::draw,
         Schedule::PowerCuts => plan::power_cuts,
         Schedule::OrdinaryDay => ordinary_day::draw,
+        Schedule::FullDisks => full_disks::draw,
     };
     let plan = draw(rng.random(), members, options.duration);
     let is_ordinary_day = options.schedule == Schedule::OrdinaryDay;
@@ -95,6 +96,7 @@ pub fn run(options: &RunOptions) -> RunResult {
         delays: BTreeMap::new(),
         operator: OperatorQueue::default(),
         is_healed: false,
+        stores: BTreeMap::new(),
         invariants: Invariants::new(StdRng::seed_from_u64(rng.random())),
         schedule: options.schedule,
         is_history_off: !is_ordinary_day && rng.random_ratio(1, HISTORY_OFF_ONE_IN),

@@ -17,6 +17,7 @@ use turmoil::Sim;
 use crate::checks::invariants::{Invariants, Subject};
 use crate::env::host::{Bootstrap, Host, HostOptions, ProcessExit, Running};
 use crate::env::{firewall, net};
+use crate::full_disks::SeenStore;
 use crate::operator::OperatorQueue;
 use crate::plan::{self, Conditions, CrashKind, DiskSpeed, PlannedFault, PowerCutPoint, Schedule};
 
@@ -137,6 +138,8 @@ pub(crate) struct Runner<'a> {
     pub(crate) schedule: Schedule,
     pub(crate) conditions: Conditions,
     pub(crate) invariants: Invariants,
+    /// The last observation of each host's store, which outlasts its crashes.
+    pub(crate) stores: BTreeMap<usize, SeenStore>,
     pub(crate) rng: StdRng,
     pub(crate) trace: Sha256,
     pub(crate) result: RunResult,
@@ -210,6 +213,7 @@ impl<'a> Runner<'a> {
         if now.as_millis().is_multiple_of(CHECK_MILLIS) {
             self.apply_member_changes();
             self.check_invariants();
+            self.check_discards();
         }
         for panic in take_panics() {
             self.violated(panic);

@@ -196,3 +196,15 @@ fn a_new_segment_on_slow_disks_keeps_the_leader() {
     let run = line(&["--seed", "431930384", "--seconds", "0", "--conditions", "0/500"]);
     assert!(run.violations.is_empty(), "{run:?}");
 }
+
+#[test]
+#[ignore = "slow"]
+fn members_with_full_disks_discard_their_stores_and_return() {
+    let mut discards = 0;
+    for seed in ["1", "2", "3"] {
+        let run = line(&["--seed", seed, "--schedule", "full-disks", QUICK]);
+        assert!(run.violations.is_empty(), "{run:?}");
+        discards += run.faults.get("discard").unwrap_or(&0);
+    }
+    assert!(discards > 0, "no run has reached a discard");
+}

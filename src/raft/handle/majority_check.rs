@@ -19,10 +19,15 @@ impl RaftMembership {
         let me = *self.raft.node_id();
         let is_voter = |m: &&MemberInfo| (m.voter || added.contains(&m.id)) && !removed.contains(&m.id);
         let voters: Vec<&MemberInfo> = metrics.members.iter().filter(is_voter).collect();
+        // A member without a store acknowledges no entry.
+        let is_live = async |voter: &MemberInfo| {
+            let state = self.network.describe(voter.id, &voter.node).await;
+            state.initialized && !state.is_discarded
+        };
         let responds = join_all(
             voters
                 .iter()
-                .map(async |voter| voter.id == me || self.network.is_reachable(voter.id, &voter.node).await),
+                .map(async |voter| voter.id == me || is_live(voter).await),
         )
         .await;
         let names = |live: bool| {

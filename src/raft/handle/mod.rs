@@ -14,6 +14,7 @@ mod recovery;
 mod remote_records;
 mod start;
 pub mod status;
+mod stranded;
 pub mod writes;
 
 use std::pin::pin;

@@ -82,20 +82,26 @@ impl PeerQueries {
     /// responded.
     pub async fn fullest_needed_follower(&self, is_urgent: bool) -> Result<Option<FollowerSpace>, ReadError> {
         let RaftStatus {
-            committed, members, ..
+            term,
+            committed,
+            members,
+            ..
         } = self.monitor.metrics();
         let voters = members.iter().filter(|member| member.voter);
         let needed = voters.clone().count() / 2;
         let log = self.store.log();
+        // The caller counts this leader's uncommitted writes, but not the entries that it has inherited.
+        let is_own = |id: nezha_vlog::LogId| (id.term, id.node) == (term, *self.raft.node_id());
+        let own_after = log.committed().is_some_and(is_own).then_some(committed);
         let requests = voters
             .filter(|member| member.id != *self.raft.node_id())
             .map(|member| async move {
-                // A new leader does not know the progress of its followers yet.
-                let matched = member.matched.filter(|matched| *matched > 0).unwrap_or(committed);
-                let backlog = log
-                    .bytes_since(matched)
-                    .saturating_sub(log.bytes_since(committed));
                 let response = self.network.describe(member.id, &member.node).await;
+                // A new leader does not know the progress of its followers yet, and 0.5 does not report it.
+                let mut positions = member.matched.into_iter().chain([response.last_log_index]);
+                let matched = positions.find(|index| *index > 0).unwrap_or(committed);
+                let counted = own_after.map_or(0, |index| log.bytes_since(index));
+                let backlog = log.bytes_since(matched).saturating_sub(counted);
                 Some(FollowerSpace {
                     name: member.node.name.clone(),
                     put_bytes: response.put_bytes?.saturating_sub(backlog),

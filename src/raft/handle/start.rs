@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::future::BoxFuture;
-use nezha_store::{FatalCause, Store};
+use nezha_store::{FatalCause, Store, StoreReader};
 use nezha_transport::Dialer;
 use nezha_vlog::Writer;
 use openraft::ConfigError;
@@ -21,7 +21,7 @@ use super::pending_commit::OldestUncommitted;
 use super::reads::RaftReader;
 use super::status::RaftMonitor;
 use super::writes::RaftWriter;
-use super::{RaftHandle, health};
+use super::{RaftHandle, health, stranded};
 use crate::Applier;
 use crate::clock::LogClock;
 use crate::leadership::contact::LeaderContact;
@@ -36,7 +36,7 @@ use crate::network::local_state::LocalState;
 use crate::network::read_index::ReadIndex;
 use crate::network::{NetworkFactory, PeerServer, Running};
 use crate::settings::RaftSettings;
-use crate::snapshot::{SnapshotReceiver, TransferLimits, TransferTimeouts};
+use crate::snapshot::{IncomingSnapshot, SnapshotReceiver, TransferLimits, TransferTimeouts};
 use crate::state_machine::health::HealthMonitor;
 use crate::state_machine::{Raft, StateMachine};
 use crate::types::TypeConfig;
@@ -95,15 +95,15 @@ impl RaftHandle {
             is_started.store(true, Ordering::Release);
             contact.attach(raft.metrics());
 
-            spawn_election_timer(settings, &raft, &network, &contact);
+            spawn_election_timer(settings, &raft, &network, &contact, store.reader());
             tokio::spawn(network.link_monitor(raft.clone()).run());
             let reader = store.reader();
             let reads = ReadIndex::spawn(raft.clone(), reader.clone(), network.clone(), contact.clone());
-            let local = new_local_state(settings, &store, &network, syncs);
+            let snapshot_receiver = SnapshotReceiver::new(store.clone(), Arc::new(raft.clone()), timeouts);
+            let local = new_local_state(settings, &store, &network, syncs, snapshot_receiver.incoming());
             let checks = health::check_regularly(Arc::downgrade(&local), contact.clone(), settings.timing);
             tokio::spawn(checks);
             let probe = spawn_leader_probe(&raft, &network, &local);
-            let snapshot_receiver = SnapshotReceiver::new(store.clone(), Arc::new(raft.clone()), timeouts);
 
             let monitor = Arc::new(RaftMonitor {
                 raft: raft.clone(),
@@ -115,7 +115,6 @@ impl RaftHandle {
                 group_times: writer.times(),
                 stages,
                 oldest_uncommitted: OldestUncommitted::default(),
-                incoming_snapshot: snapshot_receiver.incoming(),
             });
             let running = Running {
                 raft: raft.clone(),
@@ -136,19 +135,20 @@ impl RaftHandle {
             let clock = Arc::new(LogClock::new(settings));
             let raft_writer = RaftWriter::new(&monitor, recent_writes, fences, clock, floor.clone());
             let snapshot_pins = store.snapshot_pins().clone();
-            let log_retention = LogRetention::new(
+            let log_retention = Arc::new(LogRetention::new(
                 &monitor,
                 snapshot_pins,
                 purge_relay,
                 durable_purge,
                 catch_up_limiter,
-            );
+            ));
+            tokio::spawn(stranded::run(monitor.clone(), log_retention.clone()));
             Ok(Self {
                 reader: Arc::new(RaftReader::new(&monitor, reads, floor.clone())),
                 writer: Arc::new(raft_writer),
                 membership: Arc::new(RaftMembership::new(&monitor, floor)),
                 leader_transfer: Arc::new(LeaderTransfer::new(&monitor)),
-                log_retention: Arc::new(log_retention),
+                log_retention,
                 peer_queries: Arc::new(PeerQueries::new(&monitor, store.disk_usage().clone())),
                 monitor,
                 raft,
@@ -191,10 +191,12 @@ fn spawn_election_timer(
     raft: &Raft,
     network: &NetworkFactory,
     contact: &LeaderContact,
+    store: &Arc<StoreReader>,
 ) {
     let election_timer = ElectionTimer::new(settings.timing, settings.is_tie_breaker);
     let links = network.links.clone();
-    let may_campaign = move || !links.is_uncallable();
+    let store = store.clone();
+    let may_campaign = move || !links.is_uncallable() && !store.is_discarded();
     tokio::spawn(election_timer.run(raft.clone(), contact.clone(), may_campaign));
 }
 
@@ -203,6 +205,7 @@ fn new_local_state(
     store: &Arc<Store>,
     network: &NetworkFactory,
     syncs: Arc<SyncMonitor>,
+    incoming_snapshot: IncomingSnapshot,
 ) -> Arc<LocalState> {
     Arc::new(LocalState {
         identity: network.identity().clone(),
@@ -213,6 +216,7 @@ fn new_local_state(
         is_tie_breaker: settings.is_tie_breaker,
         lacks_space: AtomicBool::new(false),
         health_monitor: HealthMonitor::default(),
+        incoming_snapshot,
     })
 }
 

@@ -109,7 +109,6 @@ pub struct RaftMonitor {
     pub(super) group_times: Arc<GroupTimes>,
     pub(super) stages: Arc<WriteStages>,
     pub(super) oldest_uncommitted: OldestUncommitted,
-    pub(super) incoming_snapshot: IncomingSnapshot,
 }
 
 impl RaftMonitor {
@@ -202,7 +201,7 @@ impl RaftMonitor {
 
     /// Returns the state of the snapshot that this member needs.
     pub fn incoming_snapshot(&self) -> &IncomingSnapshot {
-        &self.incoming_snapshot
+        &self.local.incoming_snapshot
     }
 
     /// Returns the contact of this member with its leader.

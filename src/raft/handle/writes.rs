@@ -190,11 +190,9 @@ impl RaftWriter {
             if let Some(FenceResponse { log_index, is_fenced }) = response {
                 // The metrics follow the recent writes, whereas the store precedes them.
                 let wait = self.raft.wait(None);
-                return wait
-                    .applied_index_at_least(Some(log_index), "a fence")
-                    .await
-                    .is_ok()
-                    && is_fenced;
+                let _ = wait.applied_index_at_least(Some(log_index), "a fence").await;
+                // The entry is not applied if Raft has stopped, or if a discarded store has skipped it.
+                return is_fenced && self.recent_writes.applied_index() >= log_index;
             }
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(longest_pause);

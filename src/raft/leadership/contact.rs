@@ -102,7 +102,12 @@ impl LeaderContact {
         }
     }
 
-    /// Wakes the calls of [`LeaderContact::wait_replaced`]. The server calls it when the leader changes.
+    /// Returns a future for the next [`LeaderContact::notify_change`] after this call.
+    pub fn next_change(&self) -> impl Future<Output = ()> {
+        self.changed.notified()
+    }
+
+    /// Wakes the tasks that wait for another leader. The server calls it when the leader changes.
     pub fn notify_change(&self) {
         self.changed.notify_waiters();
     }

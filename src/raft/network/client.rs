@@ -29,6 +29,7 @@ use tonic::{Code, Request, Status, Streaming};
 
 use self::commit_delay::CommitDelay;
 use super::connections::{ConnectionClass, Connections, client_with_stream};
+use super::discard_permit::DiscardPermit;
 use super::identity::PeerIdentity;
 use super::links::{LinkMonitor, Links};
 use super::read_calls::ReadCalls;
@@ -56,6 +57,7 @@ pub struct NetworkFactory {
     connections: Connections,
     pub(super) read_calls: Arc<ReadCalls>,
     pub(crate) commit_delay: CommitDelay,
+    pub(crate) discard_permit: DiscardPermit,
 }
 
 impl NetworkFactory {
@@ -79,6 +81,7 @@ impl NetworkFactory {
             purge_relay,
             contact,
             commit_delay: CommitDelay::default(),
+            discard_permit: DiscardPermit::default(),
         }
     }
 
@@ -186,6 +189,10 @@ impl PeerClient {
 impl SnapshotTransport for PeerClient {
     fn target(&self) -> NodeId {
         self.target
+    }
+
+    fn discard_before(&self) -> u64 {
+        self.network.discard_permit.discard_before(self.target)
     }
 
     async fn open_snapshot_stream(

@@ -164,7 +164,7 @@ fn choose(membership: &StoredMembership, refused: &BTreeMap<NodeId, ProbeLeaderR
     };
     let ranks = refused.values().filter(can_win).filter_map(|voter| {
         Some(rank(
-            voter.member.as_ref()?,
+            voter.member.as_ref().filter(|member| !member.is_discarded)?,
             voter.last_log_id.map_or(0, |id| id.index),
         ))
     });

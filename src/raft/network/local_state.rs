@@ -11,7 +11,16 @@ use super::identity::PeerIdentity;
 use super::links::Links;
 use crate::leadership::backoff::LastTransfer;
 use crate::log::sync_monitor::{DiskLatency, SyncMonitor};
+use crate::snapshot::IncomingSnapshot;
 use crate::state_machine::health::{HealthMonitor, add_data_faults, add_sync_faults};
+
+/// The faults that put the data of a member in doubt.
+const MARKS: [MemberFault; 4] = [
+    MemberFault::Corruption,
+    MemberFault::CorruptAlarm,
+    MemberFault::Inconsistency,
+    MemberFault::Minority,
+];
 
 /// The sources from which this member reports its health, its disk and its links.
 pub(crate) struct LocalState {
@@ -24,6 +33,7 @@ pub(crate) struct LocalState {
     /// Whether this member would reject puts as the leader.
     pub(crate) lacks_space: AtomicBool,
     pub(crate) health_monitor: HealthMonitor,
+    pub(crate) incoming_snapshot: IncomingSnapshot,
 }
 
 impl LocalState {
@@ -54,16 +64,36 @@ impl LocalState {
         let disk = self.disk_latency();
         let space = *self.store.disk_usage().measured_disk.lock();
         let backoff = self.last_transfer.backoff(Some(MemberFault::SlowDisk));
+        let health = self.health();
+        let is_discarded = self.store.reader().is_discarded();
+        // The deletes that would free space are behind entries that do not fit.
+        let is_stranded = self.incoming_snapshot.lacks_space()
+            || self.health_monitor.waits_for_space() && space.usable_bytes == 0;
+        // Its free space is no use to a majority, because it appends nothing.
+        let put_bytes = if is_discarded || is_stranded {
+            0
+        } else {
+            self.store.disk_usage().disk_budget().follower_put_bytes()
+        };
+        let is_intact = !is_discarded && !MARKS.into_iter().any(|mark| health.has(mark));
         IdentifyResponse {
             node_id: self.identity.node_id,
             disk_bytes: space.total_bytes,
             usable_bytes: Some(space.usable_bytes),
-            put_bytes: Some(self.store.disk_usage().disk_budget().follower_put_bytes()),
+            put_bytes: Some(put_bytes),
+            last_log_index: self.store.log().last_log_id().map_or(0, |id| id.index),
+            intact_index: if is_intact {
+                self.store.reader().applied_index()
+            } else {
+                0
+            },
+            snapshot_space_bytes: is_stranded.then_some(space.snapshot_space_bytes),
+            is_discarded,
             sync_cost_us: Some(disk.sync_cost.map_or(0, |cost| cost.as_micros().max(1) as u64)),
             transfer_delay_ms: backoff.delay.as_millis() as u64,
             transfer_elapsed_ms: backoff.elapsed.as_millis() as u64,
             unreachable_ids: self.links.unreachable_ids(),
-            ..self.health().to_peer()
+            ..health.to_peer()
         }
     }
 }

@@ -1,10 +1,12 @@
 //! Messages between members. `client` sends requests, `server` handles them, and `identity` verifies the
 //! other member.
 
+mod appends;
 pub mod call_stream;
 mod client;
 mod connections;
 pub mod dead_leader;
+pub mod discard_permit;
 pub mod fences;
 mod identity;
 mod inflights;

@@ -342,9 +342,14 @@ pub async fn wait_applied(raft: &Raft, store: &StoreReader, log_index: u64) -> R
     }
     let wait = raft.wait(None);
     let applied = wait.applied_index_at_least(Some(log_index), "a read").await;
-    applied.map(drop).map_err(|e| ReadError::Stopped {
+    applied.map_err(|e| ReadError::Stopped {
         reason: e.to_string(),
-    })
+    })?;
+    // A discarded store skips entries.
+    if store.is_discarded() {
+        return Err(ReadError::Lagging);
+    }
+    Ok(())
 }
 
 #[cfg(test)]

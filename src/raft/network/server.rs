@@ -1,28 +1,24 @@
 //! The gRPC service that other members call.
 
 use std::io;
-use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 
+use futures::FutureExt;
 use futures::future::BoxFuture;
-use futures::{FutureExt, Stream, StreamExt, stream};
 use nezha_api::peer;
 use nezha_api::peer::peer_service_server::PeerService;
 use nezha_api::v1::WriteId;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{
-    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
-};
-use parking_lot::Mutex;
+use openraft::raft::{TransferLeaderRequest, VoteRequest, VoteResponse};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::appends::{self, accept_append, append_response};
 use super::call_stream;
 use super::dead_leader::LeaderProbe;
 use super::fences::Fences;
 use super::identity::PeerIdentity;
 use crate::leadership::contact::LeaderContact;
 use crate::leadership::takeover::accept_transfer;
-use crate::log::conflict;
 use crate::log::purge_relay::PurgeRelay;
 use crate::network::read_index::ReadIndex;
 use crate::snapshot::Snapshot;
@@ -92,11 +88,11 @@ impl PeerServer {
     }
 }
 
-fn malformed(error: io::Error) -> Status {
+pub(super) fn malformed(error: io::Error) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-fn fatal(error: impl std::fmt::Display) -> Status {
+pub(super) fn fatal(error: impl std::fmt::Display) -> Status {
     Status::unavailable(format!("Raft stopped on this member: {error}"))
 }
 
@@ -109,35 +105,6 @@ fn is_initialized(running: &Running) -> Result<bool, Status> {
         .vote()
         .is_some_and(|vote| vote_from_vlog(vote).leader_id.term > 0);
     Ok(has_voted || log.last_log_id().is_some())
-}
-
-/// Records what an append says about the leader. Errors: it contradicts a committed entry of this member.
-fn accept_append(running: &Running, append: Append) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
-    let request = append.request;
-    running.purge_relay.set_leader_point(append.purge_limit);
-    running.contact.record_append(request.vote, append.lacks_quorum);
-    running.probe.local.health_monitor.record_append(&request);
-    conflict::check(running.store.reader(), &request).map_err(Status::failed_precondition)?;
-    Ok(request)
-}
-
-fn append_response(result: AppendResult<TypeConfig>) -> peer::AppendResponse {
-    use peer::append_response::Result as Response;
-    let mut conflict_hint = Vec::new();
-    let result = match result {
-        Ok(log_id) => Response::Matched(peer::Matched {
-            log_id: log_id.as_ref().map(log_id_to_peer),
-        }),
-        Err(AppendError::Conflict { log_id, hint }) => {
-            conflict_hint.extend(hint.iter().flat_map(|hint| &hint.log_ids).map(log_id_to_peer));
-            Response::Conflict(log_id_to_peer(&log_id))
-        }
-        Err(AppendError::HigherVote(vote)) => Response::HigherVote(vote_to_peer(&vote)),
-    };
-    peer::AppendResponse {
-        result: Some(result),
-        conflict_hint,
-    }
 }
 
 async fn read_index(running: Arc<Running>, from: NodeId, vote: peer::Vote) -> peer::ReadIndexResponse {
@@ -184,11 +151,9 @@ impl SnapshotInstaller for Raft {
     }
 }
 
-type Appends = Pin<Box<dyn Stream<Item = Result<peer::AppendResponse, Status>> + Send>>;
-
 #[tonic::async_trait]
 impl PeerService for PeerServer {
-    type AppendStreamStream = Appends;
+    type AppendStreamStream = appends::Responses;
     type ReadIndexesStream = call_stream::Responses;
     type CurrentVotesStream = call_stream::Responses;
     type InstallSnapshotStream = SnapshotResponses;
@@ -282,44 +247,8 @@ impl PeerService for PeerServer {
     ) -> Result<Response<Self::AppendStreamStream>, Status> {
         let from = self.identity.check(request.metadata())?;
         let running = self.running()?.clone();
-        let raft = running.raft.clone();
-        let budget = running.store.disk_usage().disk_budget().clone();
-        // Each response follows the sync of the oldest pending request.
-        let (pending, finished) = std::sync::mpsc::channel();
-        let broken = Arc::new(Mutex::new(None));
-        let reported = broken.clone();
-        let open_stream = self.identity.open_append_stream();
-        let requests = request
-            .into_inner()
-            // While the disk is full, requests stay in the connection, and flow control stops the sender.
-            .then(move |message| {
-                let bytes = message.as_ref().map_or(0, prost::Message::encoded_len);
-                let append = message.and_then(|message| Append::decode(message).map_err(malformed));
-                let has_puts = append.as_ref().is_ok_and(Append::has_puts);
-                let admitted = budget.clone().admit_append(bytes as u64, has_puts);
-                let pending = pending.clone();
-                async move {
-                    let _ = pending.send(admitted.await);
-                    append
-                }
-            })
-            .map(move |append| accept_append(&running, append?))
-            .scan(open_stream, move |_, item| {
-                let item = item.inspect_err(|status| {
-                    tracing::warn!(from, %status, "append stream from the leader failed");
-                    *broken.lock() = Some(status.clone());
-                });
-                futures::future::ready(item.ok())
-            });
-        let responses = raft
-            .stream_append(requests)
-            .inspect(move |_| drop(finished.try_recv()))
-            .map(|result| result.map(append_response).map_err(fatal));
-        // The sender gets the error after the responses to the earlier requests.
-        let tail =
-            stream::once(async move { reported.lock().take().map(Err) }).filter_map(futures::future::ready);
-        let stream: Appends = Box::pin(responses.chain(tail));
-        Ok(self.identity.respond(from, stream))
+        let responses = appends::serve(running, &self.identity, from, request.into_inner());
+        Ok(self.identity.respond(from, responses))
     }
 
     async fn append(
@@ -402,7 +331,8 @@ impl PeerService for PeerServer {
         let request =
             TransferLeaderRequest::new(from_leader, message.to, message.last_log_id.map(log_id_from_peer));
         let running = self.running()?;
-        let accepted = accept_transfer(&running.raft, running.probe.network.timing, request);
+        let timing = running.probe.network.timing;
+        let accepted = accept_transfer(&running.raft, running.store.reader(), timing, request);
         let accepted = accepted.await.map_err(fatal)?;
         Ok(self
             .identity

@@ -3,7 +3,7 @@
 //!
 //! A snapshot is staged next to the live store, so it needs extra disk space. If it does not fit, the
 //! receiver refuses its header and GC frees space. The leader keeps resending the header, and pins no files
-//! in the meantime.
+//! in the meantime. If GC cannot free enough, `discard.rs` gives up the live store.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +13,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 
-/// A refusal is forgotten after this long without another header, because a new leader may still have the log
-/// and need no snapshot.
+/// A refusal is forgotten after this long without another header, because its sender may no longer lead.
 const REFUSAL_LIFETIME: Duration = Duration::from_secs(30);
 
 /// Why a snapshot is refused. Sizes are in bytes.
@@ -25,8 +24,9 @@ pub enum SnapshotRefusal {
     WaitsForGc,
     /// GC cannot free enough space.
     #[error(
-        "no disk space for a snapshot: {} MiB needed, {} MiB missing; enlarge the disk, run gc if it is \
-         manual or paused, or replace the member",
+        "no disk space for a snapshot: {} MiB needed, {} MiB missing; the member makes room by itself once \
+         the other voters are healthy and the data fits on its disk; otherwise delete keys or enlarge the \
+         disk",
         .needed_bytes.div_ceil(1 << 20),
         .missing_bytes.div_ceil(1 << 20)
     )]
@@ -106,6 +106,14 @@ impl IncomingSnapshot {
         self.0.lock().running.is_some()
     }
 
+    /// Whether a snapshot was refused although GC has freed all that it can.
+    pub(crate) fn lacks_space(&self) -> bool {
+        matches!(
+            self.step(),
+            Some(SnapshotStep::Refused(SnapshotRefusal::NoSpace { .. }))
+        )
+    }
+
     /// Returns the disk space that a refused snapshot needs, in bytes; 0 if there is none.
     pub fn needed_bytes(&self) -> u64 {
         self.refused().map_or(0, |refused| refused.needed_bytes)
@@ -122,13 +130,15 @@ impl IncomingSnapshot {
     }
 
     /// Reserves the space for a snapshot. Once GC has done what it can, the snapshot may use the disk
-    /// reserve, because installing it deletes the old store. Blocking.
+    /// reserve, because installing it deletes the old store. A discarded store leaves no work for GC.
+    /// Blocking.
     pub(super) fn reserve(
         &self,
         budget: &Arc<DiskBudget>,
         needed_bytes: u64,
+        is_discarded: bool,
     ) -> Result<Result<Reservation, SnapshotRefusal>, StoreError> {
-        let is_gc_exhausted = self.0.lock().is_gc_exhausted;
+        let is_gc_exhausted = is_discarded || self.0.lock().is_gc_exhausted;
         let reserved = if !is_gc_exhausted && needed_bytes > budget.spare_bytes(SpaceUser::Put)? {
             Err(SnapshotRefusal::WaitsForGc)
         } else {
@@ -152,6 +162,11 @@ impl IncomingSnapshot {
             needed_bytes,
             at,
         });
+    }
+
+    /// Records that a leader sends entries, so that this member needs no snapshot after all.
+    pub(crate) fn forget_refusal(&self) {
+        self.0.lock().refused = None;
     }
 
     pub(super) fn set_step(&self, transfer_id: u64, step: SnapshotStep) {
@@ -188,7 +203,7 @@ mod tests {
         let fs = CrashFs::new();
         fs.set_capacity(Some(free_bytes));
         let budget = DiskBudget::new(Arc::new(fs), Path::new("/"), Some(16)).unwrap();
-        let refusal = incoming.reserve(&budget, needed_bytes).unwrap().err();
+        let refusal = incoming.reserve(&budget, needed_bytes, false).unwrap().err();
         incoming.set_refusal(refusal, needed_bytes);
         refusal
     }

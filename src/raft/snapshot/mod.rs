@@ -12,6 +12,7 @@
 
 mod builder;
 mod chunker;
+mod discard;
 mod incoming;
 mod parts;
 mod receiver;

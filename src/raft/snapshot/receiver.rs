@@ -21,6 +21,7 @@ use tokio::time::{Instant, interval, sleep, timeout};
 use tokio_stream::wrappers::WatchStream;
 use tonic::Status;
 
+use super::discard::reserve_in_place;
 use super::incoming::{IncomingSnapshot, SnapshotRefusal, SnapshotStep};
 use super::parts::{SnapshotParts, receive_ahead};
 use super::{TransferTimeouts, chunk_checksum, response};
@@ -241,7 +242,7 @@ struct Transfer {
 
 impl Transfer {
     async fn run(mut self, header: peer::SnapshotHeader) {
-        let reservation = match self.reserve_space(header.disk_bytes).await {
+        let reservation = match self.reserve_space(header).await {
             Ok(reservation) => reservation,
             Err(status) => return self.disconnect(status),
         };
@@ -267,19 +268,14 @@ impl Transfer {
         }
     }
 
-    /// Reserves disk space for a staged store of `needed_bytes`.
-    async fn reserve_space(&mut self, needed_bytes: u64) -> Result<Reservation, Status> {
-        let incoming = self.shared.incoming.clone();
-        let store = &self.shared.store;
-        let budget = store.disk_usage().disk_budget().clone();
-        let reserving = store
-            .executor()
-            .spawn_blocking(move || incoming.reserve(&budget, needed_bytes));
+    /// Reserves disk space for the staged store, if necessary in place of the live one.
+    async fn reserve_space(&mut self, header: peer::SnapshotHeader) -> Result<Reservation, Status> {
+        let Shared { store, incoming, .. } = &*self.shared;
+        let reserving = reserve_in_place(store, incoming, header);
         // No keep-alive may be sent yet: the sender starts to send chunks after the first response.
         let reserved = timeout(self.shared.timeouts.progress, reserving).await;
-        let reserved = to_status(reserved.map_err(failed)?)?;
-        let refusal = reserved.as_ref().err().copied();
-        self.shared.incoming.set_refusal(refusal, needed_bytes);
+        let reserved = reserved.map_err(failed)?.map_err(failed)?;
+        incoming.set_refusal(reserved.as_ref().err().copied(), header.disk_bytes);
         reserved.map_err(SnapshotRefusal::report)
     }
 

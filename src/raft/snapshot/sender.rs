@@ -28,6 +28,11 @@ pub(crate) trait SnapshotTransport: Sync {
     /// Returns the id of the receiver.
     fn target(&self) -> NodeId;
 
+    /// Returns the current value of [`peer::SnapshotHeader::discard_before`] for the receiver.
+    fn discard_before(&self) -> u64 {
+        0
+    }
+
     /// Opens a stream that sends `parts`, and verifies the identity of the receiver.
     async fn open_snapshot_stream(
         &self,
@@ -92,6 +97,7 @@ impl<'a> SnapshotSender<'a> {
             feature_level: stream.feature_level,
             total_bytes: stream.total_bytes,
             disk_bytes: stream.disk_bytes,
+            discard_before: 0,
         };
         let now = Instant::now();
         Self {
@@ -168,6 +174,7 @@ impl<'a> SnapshotSender<'a> {
         let (parts, outbound) = mpsc::channel(1);
         let header = peer::SnapshotHeader {
             acknowledged: self.window.acknowledged(),
+            discard_before: self.client.discard_before(),
             ..self.header
         };
         parts

@@ -286,6 +286,9 @@ async fn apply_entries(
         applied => applied,
     };
     match applied {
+        // The snapshot will include these entries, and their outcomes stay unknown here. Waiting for it would
+        // block its install, which runs in the same task.
+        Err(IndexError::Discarded) => Ok(Vec::new()),
         Err(error @ (IndexError::UnsupportedLevel(_) | IndexError::UnknownRequest { .. })) => {
             stop_unsupported(store.executor(), &error);
             Err(io::Error::other(error))

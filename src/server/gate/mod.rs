@@ -142,7 +142,7 @@ impl Gate {
                 if call.write_id.is_some_and(|id| id.leader_id != leader.id) {
                     return Err(self.responder.outdated_write_id());
                 }
-                self.readiness.check_not_minority().map(|()| Route::Local)
+                self.readiness.check_has_keys().map(|()| Route::Local)
             }
             Some(leader) if call.may_forward() => Ok(Route::Forward(leader.clone())),
             _ => Err(self.responder.not_leader()),

@@ -48,7 +48,7 @@ impl Readiness {
     ///
     /// Errors: NOT_LEADER, NO_LEADER, TIMED_OUT, NOT_READY, STOPPING. Those of a follower name the leader.
     pub async fn wait_readable(&self, is_stale: bool, call: &CallContext) -> Result<u64, CallError> {
-        self.check_not_minority()?;
+        self.check_has_keys()?;
         if is_stale {
             self.check_local_read()?;
             return self.wait_known_revision(call.deadline).await;

@@ -10,7 +10,7 @@ impl Readiness {
     ///
     /// Errors: NOT_READY.
     pub(crate) fn check_applying(&self) -> Result<(), CallError> {
-        self.check_not_minority()?;
+        self.check_has_keys()?;
         match self.raft.health().why_refusing(Calls::Streams) {
             Some(fault) => Err(self.unhealthy(fault)),
             None => Ok(()),

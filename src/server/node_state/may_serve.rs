@@ -7,6 +7,7 @@ use std::time::Duration;
 use nezha_api::errors::{self, CallError};
 use nezha_raft::{RaftMonitor, RaftReader, ReadError};
 use nezha_store::StoreReader;
+use nezha_store::index::IndexError;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 
@@ -201,12 +202,15 @@ impl Readiness {
         }
     }
 
-    /// Checks that no majority has other keys than this node. Errors: NOT_READY.
-    pub(crate) fn check_not_minority(&self) -> Result<(), CallError> {
+    /// Checks that this node has its keys, and that no majority has other ones. Errors: NOT_READY.
+    pub(crate) fn check_has_keys(&self) -> Result<(), CallError> {
         if self.store.is_minority() {
             return Err(self
                 .responder
                 .with_leader(errors::in_minority(&self.responder.name)));
+        }
+        if self.store.is_discarded() {
+            return Err(self.responder.store_error(&IndexError::Discarded.into()));
         }
         Ok(())
     }
@@ -214,7 +218,7 @@ impl Readiness {
     /// Waits until a majority confirms that this member is the leader, for a read of state that only the
     /// leader has. Errors: as `Readiness::as_leader`.
     pub async fn confirm_leader(&self, deadline: Instant) -> Result<(), CallError> {
-        self.check_not_minority()?;
+        self.check_has_keys()?;
         self.as_leader(deadline, self.raft_reader.confirm_leader()).await
     }
 

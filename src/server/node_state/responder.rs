@@ -173,6 +173,9 @@ impl Responder {
         if let StoreError::Index(IndexError::Canceled) = error {
             return errors::timed_out(&self.name, "the keys to be read");
         }
+        if let StoreError::Index(IndexError::Discarded) = error {
+            return errors::unhealthy(&self.name, &error.to_string());
+        }
         let StoreError::Corruption { file, offset, reason } = error else {
             tracing::error!(%error, "reading from the store failed");
             return errors::internal(

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use nezha_gc::rate_limiter::{RateLimiter, UNBOUNDED};
 use nezha_store::{Disk, DiskBudget, PendingWrite, SpaceUser, WriteSize};
 use nezha_support::panics::Mutex;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// etcd's largest put. Rejecting a larger one for lack of space does not make the member unhealthy.
@@ -53,6 +54,8 @@ pub struct WriteController {
     budget: Arc<DiskBudget>,
     /// Limit of `budget` for puts, from the free space of the follower `fullest_needed`.
     follower_limit: AtomicU64,
+    /// The term of the leader that has set `follower_limit`; 0 on a follower.
+    follower_limit_term: watch::Sender<u64>,
     /// Name of the follower with the least free space among those that a majority needs.
     fullest_needed: Mutex<String>,
     /// Highest rate of puts, in bytes per second.
@@ -70,6 +73,7 @@ impl WriteController {
         WriteController {
             budget,
             follower_limit: AtomicU64::new(u64::MAX),
+            follower_limit_term: watch::Sender::new(0),
             fullest_needed: Mutex::default(),
             pace: AtomicU64::new(UNBOUNDED),
             rate_limiter: Mutex::new(RateLimiter::new(Instant::now().into_std())),
@@ -101,10 +105,26 @@ impl WriteController {
     }
 
     /// Sets the follower that limits puts, with the limit of the [`DiskBudget`] that its free space allows.
-    pub(crate) fn set_follower_limit(&self, follower: Option<(String, u64)>) {
+    /// `term` is the one in which this member leads, or 0.
+    pub(crate) fn set_follower_limit(&self, term: u64, follower: Option<(String, u64)>) {
         let (name, limit) = follower.unwrap_or((String::new(), u64::MAX));
         *self.fullest_needed.lock() = name;
         self.follower_limit.store(limit, Ordering::Relaxed);
+        self.follower_limit_term.send_replace(term);
+    }
+
+    /// Whether this member has learned the followers' free space as the leader of `term`.
+    pub(crate) fn has_follower_limit(&self, term: u64) -> bool {
+        *self.follower_limit_term.borrow() == term
+    }
+
+    /// Waits until the limit belongs to `term`, or at least until it is set again.
+    pub(crate) async fn wait_follower_limit(&self, term: u64) {
+        let mut terms = self.follower_limit_term.subscribe();
+        if *terms.borrow_and_update() != term {
+            // `self` has the sender, so this cannot fail.
+            let _ = terms.changed().await;
+        }
     }
 
     /// Returns the limit of the [`DiskBudget`] for a write.

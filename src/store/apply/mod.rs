@@ -73,8 +73,8 @@ impl Store {
     /// [`crate::StoreHasher::hash`] waits for, and that requests that read key ranges are applied alone.
     ///
     /// Errors: `OutOfOrder` if the log indices do not ascend from the applied one; `UnsupportedLevel`;
-    /// `UnknownRequest`; errors of the engine. Blocking: for each batch, one read of its keys, and one write
-    /// without a sync.
+    /// `UnknownRequest`; `Discarded`; errors of the engine. Blocking: for each batch, one read of its keys,
+    /// and one write without a sync.
     pub fn apply(
         &self,
         entries: Vec<Entry>,
@@ -83,6 +83,9 @@ impl Store {
         let _thread = self.apply_thread.enter();
         let _commits = self.commits();
         let super_version = self.reader.super_version();
+        if super_version.index().is_discarded() {
+            return Err(IndexError::Discarded);
+        }
         let system = self.reader.system();
         let requests = decode(&entries)?;
         let mut results = Vec::with_capacity(entries.len());

@@ -107,6 +107,18 @@ impl DiskUsage {
         value_bytes + block_index_bytes + index_bytes.min(record_bytes)
     }
 
+    /// Returns the size of the largest snapshot that would fit in place of this store, in bytes. It leaves
+    /// the space for further entries, or the member would at once need the next snapshot. Blocking.
+    pub fn snapshot_space_bytes(&self) -> u64 {
+        let super_version = self.reader.super_version();
+        let log_segments = self.reader.log().segments_up_to(self.reader.applied_index());
+        let log_bytes: u64 = log_segments.iter().map(|segment| segment.bytes).sum();
+        let own_bytes = log_bytes + super_version.values.bytes() + super_version.index.space().table_bytes;
+        let disk = self.disk_budget.disk();
+        let space_bytes = disk.free_bytes.saturating_add(own_bytes);
+        space_bytes.saturating_sub(disk.floor_bytes(SpaceUser::AppendedPut))
+    }
+
     /// Measures the disk, adapts the reserve and the log segment size to it, and wakes the writes that wait
     /// for space. Calls must not overlap. Blocking.
     pub fn measure_disk(&self) -> Result<Disk, StoreError> {

@@ -99,6 +99,11 @@ impl StoreReader {
         self.super_version.load().marks.is_minority()
     }
 
+    /// Whether the live store has given up its keys for a snapshot. Cheap enough for each request.
+    pub fn is_discarded(&self) -> bool {
+        self.super_version.load().index.is_discarded()
+    }
+
     /// Waits until [`StoreReader::is_minority`] is true.
     pub async fn wait_minority(&self) {
         loop {

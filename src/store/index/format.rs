@@ -266,6 +266,8 @@ pub(super) fn system_key(key: &[u8]) -> Vec<u8> {
 struct StateAdditions {
     #[prost(uint64, tag = "100")]
     saved_bytes: u64,
+    #[prost(bool, tag = "101")]
+    is_discarded: bool,
 }
 
 pub(super) fn encode_state(state: &AppliedState) -> Vec<u8> {
@@ -281,6 +283,7 @@ pub(super) fn encode_state(state: &AppliedState) -> Vec<u8> {
     out.put_u32_le(state.feature_level);
     let additions = StateAdditions {
         saved_bytes: state.saved_bytes,
+        is_discarded: state.is_discarded,
     };
     out.put_u32_le((state.history.encoded_len() + additions.encoded_len()) as u32);
     out.extend(state.history.encode_to_vec());
@@ -323,7 +326,9 @@ pub(super) fn decode_state(
         expect_len("history state", bytes.len(), len as usize)?;
         let invalid = |_| DecodeError::Number("history state");
         out.history = HistoryState::decode(bytes).map_err(invalid)?;
-        out.saved_bytes = StateAdditions::decode(bytes).map_err(invalid)?.saved_bytes;
+        let additions = StateAdditions::decode(bytes).map_err(invalid)?;
+        out.saved_bytes = additions.saved_bytes;
+        out.is_discarded = additions.is_discarded;
     }
     if let Some(mut bytes) = membership {
         if bytes.len() < 1 + LOG_ID_BYTES {

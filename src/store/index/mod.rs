@@ -9,6 +9,7 @@
 //! (I3, I8).
 
 pub(crate) mod consistency;
+mod discarded;
 mod engine;
 pub mod feature_level;
 mod format;
@@ -35,6 +36,7 @@ use prost::Message;
 
 use super::index::feature_level::UnsupportedLevel;
 
+pub(crate) use discarded::DiscardedIndex;
 pub use engine::{Engine, MapEngine, RocksEngine};
 pub(super) use format::encode_varint;
 pub use format::{decode_entry, put_entry};
@@ -229,6 +231,8 @@ pub struct AppliedState {
     pub feature_level: u32,
     /// Which past revisions the index keeps.
     pub history: HistoryState,
+    /// The member has given up its keys, leases and history to make room for a snapshot (I19).
+    pub is_discarded: bool,
 }
 
 impl Default for AppliedState {
@@ -246,6 +250,7 @@ impl Default for AppliedState {
             next_value_segment: FIRST_VALUE_SEGMENT,
             feature_level: feature_level::FIRST,
             history: HistoryState::default(),
+            is_discarded: false,
         }
     }
 }
@@ -452,6 +457,9 @@ pub enum IndexError {
         /// Id of the table and key of the row, escaped.
         key: String,
     },
+    /// The store was discarded, so its keys can be neither read nor changed.
+    #[error("its store was discarded to make room for a snapshot, which is not installed yet")]
+    Discarded,
     /// The caller of a read no longer waits for it.
     #[error("the read was canceled")]
     Canceled,
@@ -530,8 +538,9 @@ pub trait IndexView: Send + Sync {
 /// An index engine.
 ///
 /// Blocking: every call except `try_get`, `try_get_at_revision`, `view_nonblocking`, `nonblocking`, `state`,
-/// `revision`, `live_bytes`, `history_value_bytes`, `flushed` and `flushed_live_bytes` may read or write
-/// files. Calls of `commit` must not run concurrently; all other methods may be called from any thread.
+/// `revision`, `is_discarded`, `live_bytes`, `history_value_bytes`, `flushed` and `flushed_live_bytes` may
+/// read or write files. Calls of `commit` must not run concurrently; all other methods may be called from any
+/// thread.
 pub trait Index: Send + Sync {
     /// Returns the entry of `key`.
     ///
@@ -580,6 +589,11 @@ pub trait Index: Send + Sync {
     /// Returns the revision after the last commit.
     fn revision(&self) -> u64 {
         self.state().revision
+    }
+
+    /// Whether all reads of keys and all commits fail with `Discarded`.
+    fn is_discarded(&self) -> bool {
+        false
     }
 
     /// Returns the live bytes of each segment; segments without live bytes are missing.

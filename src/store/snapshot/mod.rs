@@ -4,6 +4,7 @@
 //! An install builds a staged store next to the live one, which stays intact until [`crate::Store::install`]
 //! switches over.
 
+mod discard;
 pub mod export;
 mod format;
 pub mod install;

@@ -2,6 +2,7 @@
 //! Method: small snapshots on `CrashFs`, and one with RocksDB in a real directory. Crashes are in
 //! `tests/steps/`.
 
+mod discard;
 mod install;
 
 use std::collections::BTreeMap;

@@ -12,7 +12,7 @@ mod import;
 pub(crate) mod lease;
 mod row;
 
-use crate::index::IndexError;
+use crate::index::{IndexError, SYSTEM_END};
 
 pub use alarm::Alarms;
 pub use backup::Backups;
@@ -37,6 +37,12 @@ const TABLES: [(u8, Describe); 8] = [
     table::<ImportState>(),
 ];
 
+/// The start and end keys of the rows that do not belong to leases. Their number does not grow with the data.
+pub(crate) const ROWS_WITHOUT_LEASES: [(&[u8], &[u8]); 2] = [
+    (&[], &[Lease::TABLE]),
+    (&[lease::LeaseKey::TABLE + 1], SYSTEM_END),
+];
+
 const fn table<R: SystemRow>() -> (u8, Describe) {
     (R::TABLE, row::describe::<R>)
 }
@@ -55,7 +61,6 @@ pub fn describe(key: &[u8], value: &[u8]) -> Result<RowText, IndexError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::index::SYSTEM_END;
 
     #[test]
     fn ids_of_tables_ascend() {

@@ -1,6 +1,7 @@
 //! Goal: a full disk is never a dead end, as docs/using/limits.md promises for volumes of 1 GiB or more.
 //! Method: one member with **default options** on a real file system. The seed draws the disk size, the value
 //! sizes, the pattern of deletes or overwrites, and the moment of a kill.
+//! `full_cluster.rs` has three members.
 
 use std::cell::{Cell, RefCell};
 use std::ops::RangeInclusive;

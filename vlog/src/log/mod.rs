@@ -271,6 +271,13 @@ impl Log {
         self.shared.state().segments()
     }
 
+    /// Returns the sealed segments that a purge up to the entry at `index` makes removable, oldest first.
+    pub fn segments_up_to(&self, index: u64) -> Vec<SegmentInfo> {
+        let segments = self.segments().into_iter();
+        let is_removable = |segment: &SegmentInfo| segment.sealed && segment.last <= Some(index);
+        segments.take_while(is_removable).collect()
+    }
+
     /// Id of the segment that receives the next entries.
     pub fn active_segment(&self) -> SegmentId {
         self.shared.state().active.segment

@@ -132,8 +132,11 @@ impl Invariants {
             self.elections(subject, &metrics, &mut violations);
             self.appended(subject, &mut violations);
             self.applied(subject, &mut violations);
-            self.row(subject, &mut violations);
-            self.history(subject, &mut violations);
+            // `full_disks.rs` checks a discarded store.
+            if !subject.running.store.reader().index().state().is_discarded {
+                self.row(subject, &mut violations);
+                self.history(subject, &mut violations);
+            }
             self.pinned_super_versions(subject, &mut violations);
             files(subject, &mut violations);
             order(subject, &metrics, &mut violations)

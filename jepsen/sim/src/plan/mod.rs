@@ -27,6 +27,8 @@ pub enum Schedule {
     PowerCuts,
     /// Members 10 ms apart, a wrong clock, restarts and swapped addresses; no lease may be lost
     OrdinaryDay,
+    /// Like mixed, with disks that stay full until their members discard their stores
+    FullDisks,
 }
 
 impl fmt::Display for Schedule {

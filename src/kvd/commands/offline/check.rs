@@ -52,6 +52,9 @@ pub fn check(dir: &Path) -> Result<CheckReport, OfflineError> {
     {
         report.problem(&index_dir, 0, breach);
     }
+    if state.is_discarded {
+        report.problem(&index_dir, 0, IndexError::Discarded);
+    }
     let bytes_of = |segment: SegmentId| {
         if segment.is_log() {
             log.ends.get(&segment).copied()

@@ -39,7 +39,7 @@ pub enum OfflineError {
     NoNode {
         /// Path of the directory, as given on the command line.
         dir: PathBuf,
-        /// The missing file: IDENTITY or CURRENT.
+        /// What is missing: IDENTITY, CURRENT or the keys.
         reason: String,
     },
     /// `kvd recover` would lose writes.

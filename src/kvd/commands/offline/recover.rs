@@ -107,6 +107,14 @@ impl fmt::Display for Loss {
     }
 }
 
+fn is_discarded(data: &DataDir) -> Result<bool, StoreError> {
+    let Some(store) = data.read_current()? else {
+        return Ok(false);
+    };
+    let index = RocksIndex::open_read_only(&data.index_dir(store), &RocksOptions::default())?;
+    Ok(index.state().is_discarded)
+}
+
 /// Result of [`recover`].
 #[derive(Debug, Serialize)]
 pub struct Recovered {
@@ -140,6 +148,14 @@ pub fn recover(dir: &Path, options: &RecoverOptions) -> Result<Recovered, Offlin
             reason: "no IDENTITY".to_owned(),
         });
     };
+    if is_discarded(&data)? {
+        return Err(OfflineError::NoNode {
+            dir: dir.to_path_buf(),
+            reason: "its store was discarded to make room for a snapshot, so it has no keys. Next: recover \
+                     another member, or restore a backup"
+                .to_owned(),
+        });
+    }
     data.make_private()?;
     // The identity changes before the data, so that the member cannot disturb its old cluster or another
     // recovered copy. If the store cannot be opened, the directory still belongs to the old cluster.

@@ -13,13 +13,7 @@ use crate::types::codec::vote_to_peer;
 use crate::types::{MemberAddrs, NodeId, Vote};
 
 impl NetworkFactory {
-    /// Returns whether a member responds and belongs to an initialized cluster.
-    pub(crate) async fn is_reachable(&self, target: NodeId, node: &MemberAddrs) -> bool {
-        let addr = self.current_addr(target, node);
-        self.is_reachable_at(target, &addr).await
-    }
-
-    /// As [`NetworkFactory::is_reachable`], at this address.
+    /// Returns whether a member responds at this address, and belongs to an initialized cluster.
     pub(crate) async fn is_reachable_at(&self, target: NodeId, addr: &str) -> bool {
         self.identify(target, addr)
             .await

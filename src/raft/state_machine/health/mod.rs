@@ -66,6 +66,11 @@ impl HealthMonitor {
         }
     }
 
+    /// Whether apply has stalled for lack of disk space.
+    pub(crate) fn waits_for_space(&self) -> bool {
+        *self.apply_stall.borrow() == Some(StallCause::NoSpace)
+    }
+
     /// Waits until apply stalls, and returns the cause.
     pub(crate) async fn wait_apply_stall(&self) -> StallCause {
         let mut stalls = self.apply_stall.subscribe();
@@ -96,12 +101,17 @@ impl HealthMonitor {
             applied: index(applied),
             received_frames: self.received_frames.load(Ordering::Relaxed),
             apply_cpu_ticks: store.apply_cpu_ticks(),
-            lacks_space: log.disk_full().is_some() || disk.total_bytes > 0 && disk.available_bytes == 0,
+            lacks_space: store.disk_usage().disk_budget().disk().is_short()
+                || log.disk_full().is_some()
+                || disk.total_bytes > 0 && disk.available_bytes == 0,
             has_file_error: file_error.is_some(),
             is_log_hanging,
             has_leader,
         };
-        let stall = self.detector.lock().check(&sample, timing);
+        let mut stall = self.detector.lock().check(&sample, timing);
+        if store.reader().is_discarded() {
+            stall = Some(StallCause::Discarded);
+        }
         self.set_file_error(file_error);
         self.set_apply_stall(stall);
     }

@@ -29,6 +29,8 @@ pub enum StallCause {
     Replication,
     /// The entries are in the log, and do not reach the index.
     Index,
+    /// The member has discarded its store.
+    Discarded,
 }
 
 impl fmt::Display for StallCause {
@@ -38,6 +40,7 @@ impl fmt::Display for StallCause {
             Self::NoSpace => "the disk is full",
             Self::Replication => "they do not arrive from the leader, or a snapshot must arrive first",
             Self::Index => "a read of the log or an access to the index hangs",
+            Self::Discarded => "the store was discarded to make room for a snapshot, which must arrive first",
         };
         write!(f, "cannot apply committed entries: {cause}")
     }

@@ -250,26 +250,56 @@ impl Proposer {
     /// Waits until a write is not delayed or stopped for space.
     ///
     /// Errors: NO_SPACE (proposed=false) if this takes longer than the maximum wait for
-    /// admission; the error of an active alarm.
+    /// admission; the error of an active alarm; NOT_LEADER; TIMED_OUT.
     async fn space_for(&self, command: &Command, call: &CallContext) -> Result<PendingWrite, CallError> {
-        if command.has_puts() {
-            // Apply would refuse the write, but its values would still fill the log.
-            self.system.alarms().check(true).map_err(refusal_error)?;
-        }
         let until = self.admission_deadline(call);
-        let admitted = self
-            .write_controller
-            .admit(WriteSize::of(command), space_user(command), until)
-            .await;
-        admitted.map_err(|cause| self.no_space(cause))
+        let admit = async || {
+            let size = WriteSize::of(command);
+            let admitted = self
+                .write_controller
+                .admit(size, space_user(command), until)
+                .await;
+            admitted.map_err(|cause| self.no_space(cause))
+        };
+        if !command.has_puts() {
+            return admit().await;
+        }
+        // Apply would refuse the write, but its values would still fill the log.
+        self.system.alarms().check(true).map_err(refusal_error)?;
+        // A put that no majority can store would block all later writes. It must therefore be admitted under
+        // the followers' limit, which a leader learns anew in each term.
+        loop {
+            let term = self.led_term().ok_or_else(|| self.responder.not_leader())?;
+            if self.write_controller.has_follower_limit(term) {
+                let pending = admit().await?;
+                if self.led_term() == Some(term) {
+                    return Ok(pending);
+                }
+            } else if timeout_at(until, self.write_controller.wait_follower_limit(term))
+                .await
+                .is_err()
+            {
+                let what = "the followers to report their free space";
+                return Err(errors::timed_out(&self.responder.name, what));
+            }
+        }
+    }
+
+    /// Returns the term in which this member is the leader.
+    fn led_term(&self) -> Option<u64> {
+        let info = self.responder.leader_info();
+        let leader = info.leader.as_ref()?;
+        (leader.id == self.responder.node_id).then_some(info.term)
     }
 
     /// Whether a write can be proposed now, without waiting for space or for its compression.
     pub(crate) fn is_ready_for(&self, command: &Command) -> bool {
+        let writes = &self.write_controller;
         !self.compressor.may_wait(command)
             && self
-                .write_controller
-                .admits_now(WriteSize::of(command).bytes(), space_user(command))
+                .led_term()
+                .is_some_and(|term| writes.has_follower_limit(term))
+            && writes.admits_now(WriteSize::of(command).bytes(), space_user(command))
     }
 
     fn no_space(&self, cause: WriteStallCause) -> CallError {

@@ -68,7 +68,7 @@ impl TxnHandler {
         detached: DetachedResult,
         call: &CallContext,
     ) -> Reply<Vec<u8>> {
-        self.readiness.check_not_minority()?;
+        self.readiness.check_has_keys()?;
         let mut steps = Steps::pooled(&self.readers);
         let attached = self.with_memory(Purpose::Keys, &mut steps, call, move |files, grow, tier| {
             tier.allow_blocking()?;

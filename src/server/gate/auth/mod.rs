@@ -189,7 +189,7 @@ impl Authorizer {
 
     /// Waits until this member has applied all acknowledged changes. Errors: those of a linearizable read.
     pub(crate) async fn catch_up(&self, call: &CallContext) -> Result<(), CallError> {
-        self.readiness.check_not_minority()?;
+        self.readiness.check_has_keys()?;
         self.wait_acknowledged(call).await
     }
 

@@ -1,18 +1,14 @@
 //! Takes the measurements for [`nezha_gc::policy`], and carries out the decisions that need no GC job.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use nezha_gc::policy::{self, ClusterDisks, Decisions, HistoryUsage, JobRequest, State, Worker};
 use nezha_store::{Disk, MeasuredDisk, StoreError};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::idle::{Activity, rounded_sizes};
 use super::worker::{GcWorker, JobError, JobProgress, Next, PlannedJob};
 use crate::space::catch_up_controller::{CatchUpController, CatchUpInputs};
-
-/// Interval at which a follower checks whether it has become the leader.
-const ROLE_INTERVAL: Duration = Duration::from_millis(100);
 
 impl GcWorker {
     /// Repeats the decisions of the policy, sets the rate of catch-up, and trims the entry cache. Runs until
@@ -43,30 +39,37 @@ impl GcWorker {
     /// Limits the puts of a leader to the disk space of a majority. A put that no majority can store would
     /// block the log, and all deletes after it. Runs until the runtime ends.
     pub(crate) async fn monitor_followers(self: Arc<Self>) {
-        let mut has_limit = false;
+        let monitor = self.raft.monitor();
         loop {
-            if !self.raft.monitor().metrics().role.is_leader() {
-                self.write_controller.set_follower_limit(None);
-                has_limit = false;
-                sleep(ROLE_INTERVAL).await;
-                continue;
-            }
-            // Each follower has either counted these writes, or has them in its backlog.
-            let finished_bytes = self.store.disk_usage().disk_budget().finished_bytes();
-            // A new leader must not wait for its predecessor, which may hang. After an error, the last limit
-            // stays.
-            let is_urgent = !has_limit;
-            if let Ok(follower) = self.raft.peer_queries().fullest_needed_follower(is_urgent).await {
-                let limit = follower.map(|free| (free.name, finished_bytes.saturating_add(free.put_bytes)));
-                self.write_controller.set_follower_limit(limit);
-                has_limit = true;
-                if is_urgent {
+            // The puts of a new leader wait for its first limit.
+            let leader_changed = monitor.leader_contact().next_change();
+            let status = monitor.metrics();
+            if !status.role.is_leader() {
+                self.write_controller.set_follower_limit(0, None);
+            } else if !self.write_controller.has_follower_limit(status.term) {
+                // It must not wait for its predecessor, which may hang.
+                if self.limit_by_followers(status.term, true).await {
                     // Another follower may have more space.
                     continue;
                 }
+            } else {
+                self.limit_by_followers(status.term, false).await;
             }
-            sleep(policy::INTERVAL_MAX).await;
+            let _ = timeout(policy::INTERVAL_MAX, leader_changed).await;
         }
+    }
+
+    /// Sets the limit of the leader of `term`. Returns false, and keeps the last limit, if too few followers
+    /// have responded.
+    async fn limit_by_followers(&self, term: u64, is_urgent: bool) -> bool {
+        // Each follower has either counted these writes, or has them in its backlog.
+        let finished_bytes = self.store.disk_usage().disk_budget().finished_bytes();
+        let Ok(follower) = self.raft.peer_queries().fullest_needed_follower(is_urgent).await else {
+            return false;
+        };
+        let limit = follower.map(|free| (free.name, finished_bytes.saturating_add(free.put_bytes)));
+        self.write_controller.set_follower_limit(term, limit);
+        true
     }
 
     /// Sets the disks of the members for the following decisions; `None` unless this member leads.
@@ -106,10 +109,12 @@ impl GcWorker {
             let (state, store_number) = worker.measure(now, log, request)?;
             let segments = state.segments.len();
             let mut decisions = policy::decide(&worker.settings, state, &worker.decisions());
+            let snapshot_space_bytes = worker.store.disk_usage().snapshot_space_bytes();
             *worker.store.disk_usage().measured_disk.lock() = MeasuredDisk {
                 total_bytes: disk.total_bytes,
                 available_bytes: disk.available_bytes(),
                 usable_bytes: decisions.usable_bytes,
+                snapshot_space_bytes,
             };
             idle.record(now, plans_job, segments, &decisions);
             let next = match decisions.job.take() {

@@ -166,6 +166,8 @@ pub struct MeasuredDisk {
     pub available_bytes: u64,
     /// The same after GC has freed all garbage. It limits the history.
     pub usable_bytes: u64,
+    /// See [`DiskUsage::snapshot_space_bytes`](crate::DiskUsage::snapshot_space_bytes).
+    pub snapshot_space_bytes: u64,
 }
 
 /// Why [`DiskBudget::reserve`] has failed.

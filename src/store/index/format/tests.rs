@@ -65,6 +65,7 @@ fn state() -> AppliedState {
         keys: 4,
         live_bytes: 500,
         saved_bytes: 0,
+        is_discarded: false,
         next_value_segment: crate::index::FIRST_VALUE_SEGMENT,
         feature_level: 6,
         history: HistoryState {
@@ -116,6 +117,20 @@ fn saved_bytes_extend_the_protobuf_message_of_the_state() {
     };
     let encoded = encode_state(&state);
     assert!(hex(&encoded).ends_with(concat!("11000000", "08011002180320042a0408051006", "a00609")));
+    assert_eq!(
+        decode_state(Some(&encoded), Some(&encode_membership(&state))),
+        Ok(state)
+    );
+}
+
+#[test]
+fn a_discard_extends_the_protobuf_message_of_the_state() {
+    let state = AppliedState {
+        is_discarded: true,
+        ..state()
+    };
+    let encoded = encode_state(&state);
+    assert!(hex(&encoded).ends_with(concat!("11000000", "08011002180320042a0408051006", "a80601")));
     assert_eq!(
         decode_state(Some(&encoded), Some(&encode_membership(&state))),
         Ok(state)
