@@ -150,20 +150,29 @@ impl Writer {
         let prepared = self.prepare();
         // Also after a failure, or the other writers would wait forever.
         ready.wait();
-        let (file, _removed) = prepared.with_context(|| format!("cannot prepare {}", self.path.display()))?;
+        let (file, _removed) = prepared.map_err(|error| self.explain("prepare", error))?;
         let mut latencies = Latencies::new();
         let end = Instant::now() + duration;
         let mut offset = 0;
         loop {
             let started = Instant::now();
             self.append(&file, &mut offset)
-                .with_context(|| format!("cannot write {}", self.path.display()))?;
+                .map_err(|error| self.explain("write", error))?;
             let ended = Instant::now();
             if ended > end {
                 return Ok(latencies);
             }
             latencies.record(ended - started);
         }
+    }
+
+    fn explain(&self, step: &str, error: std::io::Error) -> anyhow::Error {
+        let hint = if self.direct && error.kind() == std::io::ErrorKind::InvalidInput {
+            " (--direct needs support for direct I/O, and a --size that is a multiple of the sector size)"
+        } else {
+            ""
+        };
+        anyhow!(error).context(format!("cannot {step} {}{hint}", self.path.display()))
     }
 
     fn prepare(&self) -> std::io::Result<(File, TemporaryFile<'_>)> {

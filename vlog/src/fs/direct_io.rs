@@ -12,11 +12,13 @@ use rustix::fs::OFlags;
 
 use crate::copy::copy;
 
-/// Alignment of a direct write's offset, length and buffer. No disk or file system needs more.
+/// Alignment of a direct write's offset and length. A disk with larger sectors refuses such writes, which
+/// then go through the page cache.
 const BLOCK_BYTES: u64 = 4 << 10;
 /// Largest direct write in bytes, which is the size of a huge page.
 const CHUNK_BYTES: usize = 2 << 20;
-/// Size of one direct read in bytes. It is kept small because a log sync may have to wait behind it.
+/// Size and alignment of every direct read in bytes, so a disk that accepts the first read accepts all of
+/// them, whatever its sector size. It is kept small because a log sync may have to wait behind it.
 const READ_BYTES: u64 = 512 << 10;
 
 /// Writes one file with direct I/O.
@@ -112,7 +114,7 @@ impl DirectReader {
 
     pub(super) fn read_at(&mut self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         if !self.buffered.contains(&offset) {
-            let start = offset / BLOCK_BYTES * BLOCK_BYTES;
+            let start = offset / READ_BYTES * READ_BYTES;
             self.buffered = start..start;
             self.buffered.end += self.file.read_at(self.buffer.slice(READ_BYTES), start)? as u64;
         }
@@ -229,6 +231,23 @@ mod tests {
         let mut back = vec![0; whole.len()];
         file.read_exact_at(&mut back, 0).unwrap();
         assert!(back == whole, "the file differs from what was written");
+    }
+
+    /// Regression: reads were aligned to 4 KiB, so scrubs failed with EINVAL on disks with larger sectors.
+    #[test]
+    fn direct_reads_are_aligned_for_the_largest_sectors() {
+        const SECTOR_BYTES: u64 = 64 << 10;
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("f");
+        let whole = bytes((1 << 20) + 5000, 0);
+        std::fs::write(&path, &whole).unwrap();
+        let mut reader = DirectReader::open(&File::open(&path).unwrap()).unwrap();
+        for offset in [600_000, 4096, whole.len() - 1, 70_000, whole.len()] {
+            let mut back = [0; 100];
+            let len = reader.read_at(&mut back, offset as u64).unwrap();
+            assert_eq!(reader.buffered.start % SECTOR_BYTES, 0, "offset {offset}");
+            assert_eq!(back.get(..len), whole.get(offset..whole.len().min(offset + 100)));
+        }
     }
 
     #[test]
