@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use nezha_api::v1::CorruptFile;
+use nezha_api::v1::{CorruptFile, MemberListVersion};
 
 use crate::support::{Fake, Kvd, Output, Server, closed_endpoint};
 
@@ -171,6 +171,55 @@ fn unreachable_endpoints_stay_in_the_table() {
     assert_eq!(status.code, Some(6), "{status:?}");
     let text = format!("The cluster is available, but unhealthy: no response from {closed}.");
     assert_eq!(status.words()[0], text);
+}
+
+/// Checks that n1 and n2 have removed n3 without its knowledge, whichever endpoints kvctl starts from.
+fn assert_n3_is_removed(nodes: &[Fake]) {
+    for order in [&[0, 1, 2][..], &[2, 1, 0], &[1, 2], &[2]] {
+        let endpoints = Vec::from_iter(order.iter().map(|at| &*nodes[*at].endpoint)).join(",");
+        let purge = endpoints.run(&["purge", "--cluster"]);
+        let called = [0, 1, 2].map(|at| purge.words().concat().contains(&nodes[at].endpoint));
+        assert_eq!(called, [true, true, false], "{order:?}: {purge:?}");
+    }
+}
+
+/// Regression: a membership change raises neither the term nor the revision, so the last endpoint won.
+#[test]
+fn the_newest_member_list_wins() {
+    let nodes = Fake::cluster(3);
+    let version = |term, index| {
+        Some(MemberListVersion {
+            term,
+            leader_id: 1,
+            index,
+        })
+    };
+    for node in &nodes {
+        node.state.lock().members[0].leader = false;
+    }
+    for node in &nodes[..2] {
+        let mut state = node.state.lock();
+        state.members.pop();
+        state.list_version = version(3, 10);
+    }
+    // n3 has missed the change, or has a longer log from a deposed leader.
+    for outdated in [version(3, 9), version(2, 11)] {
+        nodes[2].state.lock().list_version = outdated;
+        assert_n3_is_removed(&nodes);
+    }
+}
+
+#[test]
+fn among_member_lists_without_a_version_one_with_a_leader_wins() {
+    let nodes = Fake::cluster(3);
+    for node in &nodes[..2] {
+        node.state.lock().members.pop();
+    }
+    // n3 only lags at first, and then has lost its leader.
+    for has_leader in [true, false] {
+        nodes[2].state.lock().members[0].leader = has_leader;
+        assert_n3_is_removed(&nodes);
+    }
 }
 
 #[test]

@@ -62,7 +62,7 @@ mod write_ids;
 use std::sync::Arc;
 
 pub use api::batch::{BatchResult, WriteBatch};
-pub use api::cluster::MemberRef;
+pub use api::cluster::{KnownMembers, MemberRef};
 pub use api::kv::{Condition, DeleteResult, GetResult, PutResult, VersionedValue};
 pub use api::lock::Lock;
 pub use api::scan::Scan;

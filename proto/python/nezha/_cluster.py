@@ -68,6 +68,8 @@ class Cluster:
         self._id = 0
         self._leader = ""
         self._advertised: list[str] = []
+        # Term, leader and index of the newest member list.
+        self._list_version = 0, 0, 0
         self._failed_at: dict[str, float] = {}
         self._connections: dict[str, Connection] = {}
         # Also contains replaced connections that still have calls.
@@ -197,6 +199,11 @@ class Cluster:
             self._id = self._id or response.header.cluster_id
             if self._id == response.header.cluster_id:
                 connection.listed_at = time.monotonic()
+                version = response.version.term, response.version.leader_id, response.version.index
+                # A member that lags or is cut off must not make the client forget newer members. Release 0.5 sends no version.
+                if response.HasField("version") and version < self._list_version:
+                    return
+                self._list_version = max(version, self._list_version)
                 self._leader = response.header.leader_endpoint
                 self._advertised = [member.client_endpoint for member in response.members if member.client_endpoint]
                 for removed in self._connections.keys() - {*self._configured, *self._advertised, connection.address}:

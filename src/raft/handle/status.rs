@@ -67,6 +67,8 @@ pub struct RaftStatus {
     pub members: Vec<MemberInfo>,
     /// Log id of the entry that has set this membership; `None` before the cluster is initialized.
     pub membership_at: Option<LogId>,
+    /// The last entry at which this membership is known to hold: the later of that entry and the applied one.
+    pub membership_known_at: Option<LogId>,
     /// Whether this membership is a joint configuration, the first step of a promotion or removal.
     pub is_joint: bool,
     /// Error that stopped Raft, if any.
@@ -155,6 +157,7 @@ impl RaftMonitor {
             purged: index(&m.purged),
             snapshot: index(&m.snapshot),
             membership_at: *m.membership_config.log_id(),
+            membership_known_at: m.last_applied.max(*m.membership_config.log_id()),
             is_joint: membership.get_joint_config().len() > 1,
             members: membership
                 .nodes()

@@ -6,8 +6,8 @@ use nezha_api::errors::{self, CallError};
 use nezha_api::peer::{JoinRequest, JoinResponse};
 use nezha_api::v1::{
     LeaderTransferRequest, LeaderTransferResponse, Member, MemberAddRequest, MemberAddResponse,
-    MemberListRequest, MemberListResponse, MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest,
-    MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse, ResponseHeader,
+    MemberListRequest, MemberListResponse, MemberListVersion, MemberPromoteRequest, MemberPromoteResponse,
+    MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse, ResponseHeader,
 };
 use nezha_membership::{AutoMembership, MemberChanges, check_node, check_remove, find_member};
 use nezha_raft::{LeaderTransfer, MemberAddrs, MemberInfo, NodeId, RaftMonitor, RaftStatus};
@@ -38,6 +38,15 @@ pub fn to_proto(member: &MemberInfo, leader: Option<NodeId>) -> Member {
     }
 }
 
+fn list_version(status: &RaftStatus) -> MemberListVersion {
+    let version = status.membership_known_at.map(|id| MemberListVersion {
+        term: id.leader_id.term,
+        leader_id: id.leader_id.node_id,
+        index: id.index,
+    });
+    version.unwrap_or_default()
+}
+
 impl ClusterHandler {
     fn header(&self) -> Option<ResponseHeader> {
         Some(self.responder.local_header())
@@ -47,6 +56,7 @@ impl ClusterHandler {
         MemberListResponse {
             header: self.header(),
             members: members.iter().map(|member| to_proto(member, leader)).collect(),
+            version: None,
         }
     }
 
@@ -57,8 +67,11 @@ impl ClusterHandler {
         call: CallContext,
     ) -> Result<MemberListResponse, CallError> {
         if request.local {
-            let RaftStatus { members, leader, .. } = self.raft.metrics();
-            return Ok(self.list(&members, leader.map(|leader| leader.id)));
+            let status = self.raft.metrics();
+            return Ok(MemberListResponse {
+                version: Some(list_version(&status)),
+                ..self.list(&status.members, status.leader.map(|leader| leader.id))
+            });
         }
         let members = self.changes.agreed_members(call.deadline).await?;
         Ok(self.list(&members, Some(self.responder.node_id)))

@@ -9,7 +9,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use nezha_api::v1::{Member, ResponseHeader};
-use nezha_client::{Client, ClientError, EndpointFailure, FailureKind};
+use nezha_client::{Client, ClientError, EndpointFailure, FailureKind, KnownMembers};
 use nezha_status::replicas::Addressee;
 use nezha_support::errln;
 use tokio::time::{sleep, timeout};
@@ -33,26 +33,26 @@ pub struct MemberList {
 }
 
 impl MemberList {
-    /// Returns the list of the endpoint that has applied most. Needs no leader.
+    /// Returns the newest list that the endpoints know or lead to. Needs no leader.
     pub async fn fetch(client: &Client, endpoints: &[String]) -> Result<MemberList, ClientError> {
-        let responses = join_all(endpoints.iter().map(|endpoint| client.member_list_from(endpoint))).await;
-        let lists = responses.iter().flatten();
-        let newest = lists.max_by_key(|(header, _)| (header.term, header.revision));
-        let Some((header, members)) = newest.cloned() else {
+        let responses = join_all(endpoints.iter().map(|endpoint| client.known_members(endpoint))).await;
+        let Some(best) = responses.iter().flatten().reduce(newer) else {
             let first_error = responses.into_iter().find_map(Result::err);
             return Err(first_error.unwrap_or(ClientError::Unavailable { failures: Vec::new() }));
         };
         let mut responders = Vec::new();
-        for (endpoint, response) in endpoints.iter().zip(responses) {
-            if let Ok((responder, _)) = response
-                && responder.cluster_id == header.cluster_id
+        for (endpoint, response) in endpoints.iter().zip(&responses) {
+            if let Ok(KnownMembers { header, .. }) = response
+                && header.cluster_id == best.header.cluster_id
             {
-                responders.push((endpoint.clone(), responder.node_id));
+                responders.push((endpoint.clone(), header.node_id));
             }
         }
+        let others = ask_better_informed(client, best, &responders).await;
+        let newest = others.iter().fold(best, newer);
         Ok(MemberList {
-            members,
-            header,
+            members: newest.members.clone(),
+            header: newest.header.clone(),
             responders,
         })
     }
@@ -120,6 +120,36 @@ impl MemberList {
         }
         route
     }
+}
+
+fn newer<'a>(first: &'a KnownMembers, second: &'a KnownMembers) -> &'a KnownMembers {
+    if second.is_newer_than(first) {
+        second
+    } else {
+        first
+    }
+}
+
+/// Returns the lists of the members that may know more than the `responders`, which may all lag or be cut
+/// off: of the leader in `list`, or without one of all its members. Waits only briefly, because their
+/// advertised addresses may lead nowhere.
+async fn ask_better_informed(
+    client: &Client,
+    list: &KnownMembers,
+    responders: &[(String, u64)],
+) -> Vec<KnownMembers> {
+    let leader_id = list.header.leader_id;
+    let members = list.members.iter().filter(|member| {
+        let has_responded = responders.iter().any(|(_, id)| *id == member.id);
+        !has_responded && !member.is_unstarted() && (leader_id == 0 || leader_id == member.id)
+    });
+    let calls = members.map(async |member| {
+        let client = Addressee::new(&list.header, member).client(client);
+        let call = client.known_members(&member.client_endpoint);
+        let other = timeout(NEXT_ROUTE_DELAY, call).await.ok()?.ok()?;
+        (other.header.cluster_id == list.header.cluster_id).then_some(other)
+    });
+    join_all(calls).await.into_iter().flatten().collect()
 }
 
 /// Whether an endpoint has failed in this way.

@@ -29,6 +29,8 @@ pub struct FakeState {
     /// Member id of this node, from 1.
     id: u64,
     pub members: Vec<Member>,
+    /// `None` imitates release 0.5.
+    pub list_version: Option<MemberListVersion>,
     pub status: StatusResponse,
     /// Error of every call except Status, MemberList, and those for write ids.
     pub failure: Option<Status>,
@@ -74,6 +76,7 @@ impl FakeState {
         MemberListResponse {
             header: self.header(),
             members: self.members.clone(),
+            version: self.list_version,
         }
     }
 

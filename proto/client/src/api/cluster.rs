@@ -21,6 +21,37 @@ impl MemberRef {
     }
 }
 
+/// The member list as one member knows it. It is outdated if that member lags or is cut off.
+#[derive(Clone, Debug)]
+pub struct KnownMembers {
+    /// Identifies the member that has responded, and its leader.
+    pub header: ResponseHeader,
+    /// The voters and learners, ordered by id.
+    pub members: Vec<v1::Member>,
+    /// Term, leader and index of the last log entry at which the list holds; `None` up to release 0.5.
+    version: Option<(u64, u64, u64)>,
+}
+
+impl KnownMembers {
+    /// Whether this list is more recent than `other`, a list of the same cluster.
+    #[must_use]
+    pub fn is_newer_than(&self, other: &KnownMembers) -> bool {
+        match (self.version, other.version) {
+            (Some(own), Some(other)) if own != other => own > other,
+            _ => self.progress() > other.progress(),
+        }
+    }
+
+    /// Returns what the header tells about the age of the list. A membership change raises neither the
+    /// revision nor the term, but a member that has missed it often has no leader.
+    fn progress(&self) -> (u64, bool, u64, bool) {
+        let header = &self.header;
+        let has_leader = header.leader_id != 0;
+        let is_leader = header.leader_id == header.node_id;
+        (header.revision, has_leader, header.term, is_leader)
+    }
+}
+
 impl Client {
     /// Lists the members, and adds their client addresses to the known endpoints.
     ///
@@ -63,12 +94,26 @@ impl Client {
         &self,
         endpoint: &str,
     ) -> Result<(ResponseHeader, Vec<v1::Member>), ClientError> {
+        let known = self.known_members(endpoint).await?;
+        Ok((known.header, known.members))
+    }
+
+    /// Like [`Client::member_list_from`], but the result can be compared with the lists of other members.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Client::member_list_from`].
+    pub async fn known_members(&self, endpoint: &str) -> Result<KnownMembers, ClientError> {
         let method = ClusterServiceMethods::MEMBER_LIST;
         let request = v1::MemberListRequest { local: true };
         let (header, response) = self
             .call_endpoint(endpoint, CallKind::Read, method, request)
             .await?;
-        Ok((header, response.members))
+        Ok(KnownMembers {
+            header,
+            members: response.members,
+            version: response.version.map(|at| (at.term, at.leader_id, at.index)),
+        })
     }
 
     /// Adds a learner with a new id.

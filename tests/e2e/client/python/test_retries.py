@@ -8,7 +8,7 @@ from e2e.client.python.support import MIB, PATIENCE, broken_connection, intercep
 from nezha._connection import Stream
 from nezha._deadline import Deadline
 from nezha._errors import Failure
-from nezha._schema import BATCH_WRITE, DELETE, DELETE_RANGE, GRANT, PUT, RESOLVE
+from nezha._schema import BATCH_WRITE, DELETE, DELETE_RANGE, GRANT, MEMBER_LIST, PUT, RESOLVE
 
 pytestmark = pytest.mark.ci
 
@@ -88,6 +88,24 @@ def test_a_call_that_older_members_lack_goes_to_a_newer_one(kv, cluster, monkeyp
     older = cluster.endpoints()
     with refused("UNIMPLEMENTED"):
         kv.batch_write({"a": ""})
+
+
+def test_an_outdated_member_list_does_not_replace_a_newer_one(kv, cluster, monkeypatch):
+    outdated = []
+
+    def forget_members(_, method, send):
+        response = send()
+        if method is MEMBER_LIST:
+            del response.members[1:]
+            response.version.term = 0
+            outdated.append(response)
+        return response
+
+    kv.put("a", "1")
+    monkeypatch.setattr("nezha._cluster.MEMBER_LIST_LIFETIME", 0)
+    intercept(monkeypatch, forget_members)
+    kv.put("a", "2")
+    assert outdated and set(kv._cluster._advertised) == set(cluster.endpoints())
 
 
 def test_a_scan_resumes_after_its_last_row_at_the_same_revision(kv, cluster, monkeypatch):
