@@ -220,7 +220,7 @@ impl BackupSource {
             .as_ref()
             .map_or(&self.members[0], |found| &found.member)
             .clone();
-        if self.next_discovery <= Instant::now() && self.discover(&asked).await.is_ok() {
+        if self.next_discovery <= Instant::now() && self.discover(&asked, selected.is_ok()).await.is_ok() {
             selected = self.ask_members(after, is_preferred).await;
         }
         let selected = selected.inspect_err(|_| self.skip_member())?;
@@ -267,8 +267,9 @@ impl BackupSource {
             .ok_or(refusal.unwrap_or(ClientError::Unavailable { failures }))
     }
 
-    /// Replaces the advertised addresses by those that `member` knows.
-    async fn discover(&mut self, member: &MemberConnection) -> Result<(), ClientError> {
+    /// Adds the advertised addresses that `member` knows. Forgets the others only if it `is_current`, because
+    /// the list of a member that lags or is cut off may lack newer members.
+    async fn discover(&mut self, member: &MemberConnection, is_current: bool) -> Result<(), ClientError> {
         let (header, listed) = member
             .in_time(member.client.member_list_from(&member.endpoint))
             .await?;
@@ -277,7 +278,7 @@ impl BackupSource {
             let is_listed = listed.iter().any(|other| other.client_endpoint == known.endpoint);
             known
                 .advertised_by
-                .is_none_or(|cluster_id| is_listed && cluster_id == header.cluster_id)
+                .is_none_or(|cluster_id| !is_current || is_listed && cluster_id == header.cluster_id)
         });
         let others = listed.iter().filter(|other| other.id != header.node_id);
         self.relayed = Vec::from_iter(others.map(|other| MemberConnection {
