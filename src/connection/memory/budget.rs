@@ -1,16 +1,27 @@
 //! Tracks how much memory is in use, and decides whether to admit more.
 //!
-//! A request of any size is admitted as long as the budget is not yet exhausted, so large requests need no
-//! special case.
+//! A request may overdraw the budget as long as that is not yet exhausted, so large requests need no special
+//! case.
 //!
 //! A call acquires memory in stages (for the call itself, its message, its keys, and its response) and holds
 //! what it has while it waits for more. If calls in the early stages could take everything, none would ever
 //! finish. Each [`Purpose`] therefore gets a *reserve* that it may use even when the budget is exhausted.
 //! Connections within their fair share get another reserve, so they rarely have to wait for someone else to
 //! be cut off.
+//!
+//! The reserves, the minimum shares and the buffers all come on top of the budget. One ceiling bounds their
+//! sum, so that the member can size its caches: see [`ceiling_bytes`].
 
 /// Each reserve is this fraction (1/n) of the budget.
 pub const RESERVE_SHARE: u64 = 16;
+
+/// Returns the most memory that clients may hold with this `budget`. Nothing is admitted beyond it, and if
+/// memory that needs no admission exceeds it, the largest connections are cut off.
+///
+/// From a budget of 256 MiB on, it fits the largest transaction together with the largest response.
+pub fn ceiling_bytes(budget: u64) -> u64 {
+    budget.saturating_mul(2).saturating_add(512 << 20)
+}
 
 /// What memory is used for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,6 +91,11 @@ impl MemoryLedger {
 
     pub fn is_exhausted(&self) -> bool {
         self.used >= self.budget
+    }
+
+    /// Whether `bytes` more would stay within the ceiling.
+    pub fn fits(&self, bytes: u64) -> bool {
+        self.used.saturating_add(bytes) <= ceiling_bytes(self.budget)
     }
 
     /// Decides whether a connection may take more memory now.

@@ -106,12 +106,16 @@ pub fn users_above_share(clients: &[Arc<Connection>], budget: u64) -> BTreeSet<u
     held.into_keys().collect()
 }
 
-/// Returns the connections with the most buffers, so that the others have at most `bytes_max`.
-pub fn flooding(mut clients: Vec<Arc<Connection>>, bytes_max: u64) -> Vec<Arc<Connection>> {
-    clients.sort_by_cached_key(|client| client.held_for(Purpose::Buffer));
+/// Returns the connections with the most `held` bytes, so that the others have at most `bytes_max`.
+pub fn flooding(
+    mut clients: Vec<Arc<Connection>>,
+    held: fn(&Connection) -> u64,
+    bytes_max: u64,
+) -> Vec<Arc<Connection>> {
+    clients.sort_by_cached_key(|client| held(client));
     let mut bytes = 0;
     clients.retain(|client| {
-        bytes += client.held_for(Purpose::Buffer);
+        bytes += held(client);
         bytes > bytes_max
     });
     clients

@@ -24,7 +24,7 @@ pub use admitted_body::{
     AdmittedBody, BodyKind, FORWARDED_WINDOW_BYTES, MessageLimit, PermitSlot, RESPONSE_WINDOW_BYTES,
     UnadmittedBytes, Upload,
 };
-pub use budget::Purpose;
+pub use budget::{Purpose, ceiling_bytes};
 pub use connection::{ClientId, Connection, Count, Counted, ExpiredRead, host_of};
 pub use decode_cost::PREFIX_BYTES;
 pub use fair_share::Cause;

@@ -167,6 +167,9 @@ impl Accountant {
         purpose: Purpose,
         bytes: u64,
     ) -> Option<Grant> {
+        if !state.ledger.fits(bytes) {
+            return None;
+        }
         let total = client.get(Count::Memory) + bytes;
         if total <= SHARE_BYTES_MIN {
             return Some(Grant::of(purpose));
@@ -240,7 +243,7 @@ impl Account {
         let accountant = self.accountant();
         let mut state = accountant.state.lock();
         let permit = self.enter(&mut state, Grant::of(purpose), bytes);
-        accountant.limit_buffers(state);
+        accountant.limit_unadmitted(state);
         permit
     }
 
@@ -358,7 +361,7 @@ impl Permit {
         if bytes > self.bytes() {
             self.resize(bytes);
             let accountant = self.0.account.accountant();
-            accountant.limit_buffers(accountant.state.lock());
+            accountant.limit_unadmitted(accountant.state.lock());
         }
     }
 

@@ -7,7 +7,7 @@ use nezha_support::panics::MutexGuard;
 use tokio::time::Instant;
 
 use super::{Accountant, AccountantState, CONNECTION_BYTES, SHARE_BYTES_MIN};
-use crate::memory::budget::Purpose;
+use crate::memory::budget::{Purpose, ceiling_bytes};
 use crate::memory::connection::{Connection, Count};
 use crate::memory::fair_share::{Cause, Shortage, flooding, max_min_share, users_above_share};
 use crate::metrics::CLIENT_CUTOFFS;
@@ -81,16 +81,29 @@ impl Accountant {
         }
     }
 
-    /// If the buffers exceed the budget, cuts off the connections with the most until the others have half.
-    /// Spares connections within their share.
-    pub(super) fn limit_buffers(&self, state: MutexGuard<'_, AccountantState>) {
+    /// Cuts off connections if memory that needs no admission has exceeded a limit.
+    pub(super) fn limit_unadmitted(&self, state: MutexGuard<'_, AccountantState>) {
         let is_flooded = state.ledger.by_purpose[Purpose::Buffer as usize] > self.budget;
+        let is_above_ceiling = !state.ledger.fits(0);
         drop(state);
-        let Some(_rounds) = is_flooded.then(|| self.rounds.try_lock()).flatten() else {
+        if is_flooded {
+            self.cut_off_largest(|client| client.held_for(Purpose::Buffer), self.budget / 2);
+        }
+        if is_above_ceiling {
+            // The difference also covers the leases, which belong to no connection.
+            let bytes_max = ceiling_bytes(self.budget) - self.budget;
+            self.cut_off_largest(|client| client.get(Count::Memory), bytes_max);
+        }
+    }
+
+    /// Cuts off the connections with the most `held` bytes, until the others have `bytes_max`. Spares
+    /// connections within their share.
+    fn cut_off_largest(&self, held: fn(&Connection) -> u64, bytes_max: u64) {
+        let Some(_rounds) = self.rounds.try_lock() else {
             return;
         };
         let share = self.share();
-        for client in flooding(self.clients(), self.budget / 2) {
+        for client in flooding(self.clients(), held, bytes_max) {
             if client.get(Count::Memory) > share {
                 self.cut_off(&client, Cause::Flooding);
             }

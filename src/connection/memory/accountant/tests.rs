@@ -7,7 +7,7 @@ use nezha_api::errors::Reason;
 use tokio::time::{sleep, timeout};
 
 use super::*;
-use crate::memory::Cause;
+use crate::memory::{Cause, ceiling_bytes};
 
 const MIB: u64 = 1 << 20;
 const BUDGET: u64 = 64 * MIB;
@@ -225,6 +225,33 @@ async fn a_flood_of_buffers_cuts_off_their_connection_at_once() {
     assert!(cut_off(all).is_empty());
     drop(other.charge(Purpose::Buffer, 1));
     assert_eq!(cut_off(all), [0]);
+}
+
+/// Regression: each purpose could overdraw the budget by its largest size, and nothing limited their sum.
+#[tokio::test(start_paused = true)]
+async fn nothing_is_admitted_beyond_the_ceiling() {
+    let [large, small] = &accounts();
+    let _request = large.try_acquire(Purpose::Request, 170 * MIB).unwrap();
+    let keys = large.try_acquire(Purpose::Keys, 256 * MIB).unwrap();
+    let rest = ceiling_bytes(BUDGET) - large.accountant().refresh();
+    assert!(large.try_acquire(Purpose::Response, rest + 1).is_none());
+    let _response = large.try_acquire(Purpose::Response, rest).unwrap();
+    let mut waiting = Box::pin(acquire(small, 1));
+    assert!((&mut waiting).now_or_never().is_none());
+    drop(keys);
+    waiting.await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn buffers_beyond_the_ceiling_cut_off_the_largest_connection_at_once() {
+    let all @ [medium, largest, small] = &accounts();
+    let _keys = medium.try_acquire(Purpose::Keys, 2 * BUDGET).unwrap();
+    let rest = ceiling_bytes(BUDGET) - 2 * BUDGET;
+    let _response = largest.try_acquire(Purpose::Response, rest - 1).unwrap();
+    let _last_byte = small.charge(Purpose::Buffer, 1);
+    assert!(cut_off(all).is_empty());
+    drop(small.charge(Purpose::Buffer, 1));
+    assert_eq!(cut_off(all), [1]);
 }
 
 #[tokio::test]
