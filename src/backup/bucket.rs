@@ -1,6 +1,16 @@
 //! The clients of an S3 bucket.
 
+#[cfg(test)]
+mod fake;
+#[cfg(test)]
+mod faults;
+mod retry;
+mod strays;
+
+use std::collections::HashMap;
+use std::error::Error;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, S3ConditionalPut};
@@ -9,12 +19,14 @@ use object_store::client::{
 };
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
-use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, HeaderValue, ObjectMeta, RetryConfig};
+use object_store::{ClientConfigKey, ClientOptions, HeaderValue, ObjectMeta, RetryConfig};
 
-/// How long each request is retried.
-const RETRY_TIME: Duration = Duration::from_secs(20);
-/// The longest pause between two attempts of a request.
-pub(crate) const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
+use retry::RetryingClient;
+pub(crate) use retry::SignAgain;
+use strays::WithoutStrays;
+
+/// The variable that chooses the checksum of uploads, or turns it off with `disabled`.
+const CHECKSUM: &str = "AWS_CHECKSUM_ALGORITHM";
 
 /// An S3 bucket. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -26,32 +38,48 @@ pub(crate) struct Bucket {
 
 impl Bucket {
     /// Reads the settings from the environment. Sends no request.
-    pub(crate) fn new(name: &str) -> Result<Bucket, Box<dyn std::error::Error>> {
+    pub(crate) fn new(name: &str) -> Result<Bucket, Box<dyn Error>> {
+        let variables = std::env::vars_os()
+            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+        Bucket::connect(name, variables.collect(), Arc::new(ReqwestConnector::default()))
+    }
+
+    fn connect(
+        name: &str,
+        variables: HashMap<String, String>,
+        network: Arc<dyn HttpConnector>,
+    ) -> Result<Bucket, Box<dyn Error>> {
+        // All that is left for the library to retry is an error in the body of a response with status 200. S3
+        // may send one after it has tried for minutes to complete an upload.
         let retry = RetryConfig {
-            backoff: BackoffConfig {
-                max_backoff: RETRY_PAUSE_MAX,
-                ..BackoffConfig::default()
-            },
-            max_retries: 100,
-            retry_timeout: RETRY_TIME,
+            retry_timeout: Duration::MAX,
+            ..RetryConfig::default()
         };
-        let builder = AmazonS3Builder::from_env()
-            .with_bucket_name(name)
-            .with_retry(retry);
+        let builder = configure(variables).with_bucket_name(name).with_retry(retry);
         let setting = |key| builder.get_config_value(&key).unwrap_or_default();
         if setting(AmazonS3ConfigKey::Endpoint).starts_with("http://")
             && ["", "false"].contains(&&*setting(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp)))
         {
             return Err("AWS_ENDPOINT has no TLS. Next: use https://, or set AWS_ALLOW_HTTP=true".into());
         }
-        let store = Arc::new(builder.clone().build()?);
+        let timeout = setting(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout));
+        let connector = Connector {
+            network,
+            timeout: humantime::parse_duration(&timeout).map_err(|error| format!("AWS_TIMEOUT: {error}"))?,
+            has_worked: Arc::default(),
+        };
+        let store = Arc::new(builder.clone().with_http_connector(connector.clone()).build()?);
         let create_only =
             if setting(AmazonS3ConfigKey::ConditionalPut) == S3ConditionalPut::Disabled.to_string() {
                 store.clone()
             } else {
                 // With credentials of its own, the client would also send the condition to their source.
                 let builder = builder.with_credentials(store.credentials().clone());
-                Arc::new(builder.with_http_connector(CreateOnlyConnector).build()?)
+                Arc::new(
+                    builder
+                        .with_http_connector(CreateOnlyConnector(connector))
+                        .build()?,
+                )
             };
         Ok(Bucket { store, create_only })
     }
@@ -69,12 +97,52 @@ impl Bucket {
     }
 }
 
+/// Like `AmazonS3Builder::from_env`, but with defaults that suit more buckets.
+fn configure(mut variables: HashMap<String, String>) -> AmazonS3Builder {
+    // Object Lock refuses uploads without a checksum. This one costs nothing, because the signature needs it.
+    let checksum = variables
+        .entry(CHECKSUM.to_owned())
+        .or_insert("sha256".to_owned());
+    if checksum == "disabled" {
+        variables.remove(CHECKSUM);
+    }
+    // Some stores lack bulk deletes, and files are deleted one at a time anyway.
+    let mut builder = AmazonS3Builder::new().with_disable_bulk_delete(true);
+    for (name, value) in variables {
+        if name.starts_with("AWS_")
+            && let Ok(key) = name.to_ascii_lowercase().parse()
+        {
+            builder = builder.with_config(key, value);
+        }
+    }
+    builder
+}
+
+/// Creates the HTTP clients of a bucket. See [`RetryingClient`] for the fields.
+#[derive(Clone, Debug)]
+struct Connector {
+    network: Arc<dyn HttpConnector>,
+    timeout: Duration,
+    has_worked: Arc<AtomicBool>,
+}
+
+impl HttpConnector for Connector {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        let retrying = HttpClient::new(RetryingClient {
+            inner: self.network.connect(&options.clone().with_timeout_disabled())?,
+            timeout: self.timeout,
+            has_worked: self.has_worked.clone(),
+        });
+        Ok(HttpClient::new(WithoutStrays(retrying)))
+    }
+}
+
 #[derive(Debug)]
-struct CreateOnlyConnector;
+struct CreateOnlyConnector(Connector);
 
 impl HttpConnector for CreateOnlyConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let client = ReqwestConnector::default().connect(options)?;
+        let client = self.0.connect(options)?;
         Ok(HttpClient::new(CreateOnlyClient(client)))
     }
 }

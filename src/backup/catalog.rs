@@ -8,7 +8,7 @@ use nezha_support::time::format_time;
 use object_store::ObjectMeta;
 
 use crate::error::BackupError;
-use crate::file::{BackupFile, BadFile, EXTENSION, Header};
+use crate::file::{BackupFile, BadFile, Header};
 use crate::owner::Owners;
 use crate::span::{Span, spans_of};
 use crate::target::Target;
@@ -95,15 +95,14 @@ impl Catalog {
     pub async fn read(target: &Target) -> Result<Catalog, BackupError> {
         let file = target.as_file().await?;
         let is_folder = file.is_none();
-        let (mut catalog, mut singles) = match file {
+        let (mut catalog, singles) = match file {
             Some(file) => (Catalog::new(target, Vec::new()), vec![file]),
             None => Catalog::list(target).await?,
         };
-        singles.retain(|meta| !is_folder || meta.location.as_ref().ends_with(EXTENSION));
         let mut files = Vec::new();
         for meta in singles {
-            if is_folder {
-                target.check_not_linked(meta.location.filename().unwrap_or_default())?;
+            if is_folder && !target.is_single_backup(&meta).await? {
+                continue;
             }
             match target
                 .read_header(&BackupFile::new(meta.clone(), Header::default()))

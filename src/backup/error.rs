@@ -1,6 +1,7 @@
 //! Backup errors.
 
 use nezha_support::shell;
+use object_store::client::HttpError;
 
 /// Error of a backup or of its target.
 #[derive(Debug, thiserror::Error)]
@@ -69,7 +70,7 @@ pub enum BackupError {
 }
 
 /// Appends the causes that the text of `error` omits, such as a refused connection or an unknown CA.
-fn with_causes(error: &dyn std::error::Error) -> String {
+pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
     let causes = std::iter::successors(error.source(), |cause| cause.source());
     causes.fold(error.to_string(), |text, cause| match cause.to_string() {
         cause if text.contains(&cause) => text,
@@ -86,6 +87,12 @@ impl BackupError {
     /// Whether the target has refused the credentials for a request.
     pub fn is_denied(&self) -> bool {
         matches!(self, Self::Target(object_store::Error::PermissionDenied { .. }))
+    }
+
+    /// Whether a request to S3 has been given up after its retries.
+    pub fn is_unavailable(&self) -> bool {
+        let mut causes = std::iter::successors(std::error::Error::source(self), |&cause| cause.source());
+        causes.any(<dyn std::error::Error>::is::<HttpError>)
     }
 
     /// Whether files are corrupt or missing.

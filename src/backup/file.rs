@@ -9,7 +9,6 @@
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects, clippy::indexing_slicing))]
 
 use bytes::Bytes;
-use futures::TryStreamExt;
 use nezha_api::v1::LogPosition;
 use nezha_support::time::format_time;
 use object_store::ObjectMeta;
@@ -29,7 +28,14 @@ pub fn chain_name(position: &LogPosition) -> String {
 
 /// Returns the cluster id in the name of a chain; `None` for other names.
 pub(crate) fn cluster_of(chain: &str) -> Option<u64> {
-    u64::from_str_radix(chain.split_once("Z-")?.1, 16).ok()
+    let (time, id) = chain.split_once("Z-")?;
+    let shape = time.replace(|c: char| c.is_ascii_digit(), "0");
+    parse_cluster_id(id).filter(|_| shape == "00000000T000000.000")
+}
+
+/// Parses a cluster id of 16 hexadecimal digits.
+pub(crate) fn parse_cluster_id(text: &str) -> Option<u64> {
+    u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16)
 }
 
 /// A single backup with an invalid header, whose state is therefore unknown.
@@ -177,7 +183,7 @@ pub(crate) struct RootListing {
 impl Target {
     /// Lists the top folder. Omits folders that are not chains, such as lost+found.
     pub(crate) async fn list_root(&self) -> Result<RootListing, BackupError> {
-        let listing = self.store.list_with_delimiter(Some(&self.root)).await?;
+        let listing = self.list("").await?;
         let names = listing.common_prefixes.iter().filter_map(Path::filename);
         let chains = names.filter(|name| cluster_of(name).is_some());
         Ok(RootListing {
@@ -186,18 +192,26 @@ impl Target {
         })
     }
 
+    /// Whether a file in the top folder counts as a single backup, which may be corrupt. One that was not
+    /// named by `kvctl backup save` must also look like a backup.
+    pub(crate) async fn is_single_backup(&self, meta: &ObjectMeta) -> Result<bool, BackupError> {
+        let name = meta.location.filename().unwrap_or_default();
+        match name.strip_suffix(EXTENSION).map(cluster_of) {
+            None => Ok(false),
+            Some(Some(_)) => self.check_not_linked(name).map(|()| true),
+            Some(None) => Ok(!self.is_linked(name) && self.starts_like_backup(meta).await?),
+        }
+    }
+
     /// Returns the files of a chain, in no order.
     pub(crate) async fn list_chain(&self, chain: &str) -> Result<Vec<BackupFile>, BackupError> {
         self.check_not_linked(chain)?;
-        let mut listing = self.store.list(Some(&self.join(chain)));
         let mut files = Vec::new();
-        while let Some(meta) = listing.try_next().await? {
+        for meta in self.list(chain).await?.objects {
             let header = meta
                 .location
                 .filename()
                 .and_then(|name| Header::from_path(chain, name));
-            // A file in a subfolder is not part of the chain.
-            let header = header.filter(|header| meta.location == self.join(&header.path_in_chain()));
             if let Some(header) = header {
                 self.check_not_linked(&header.path_in_chain())?;
                 files.push(BackupFile::new(meta, header));

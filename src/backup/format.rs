@@ -19,6 +19,7 @@ use crc32fast::Hasher;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
 use nezha_api::MESSAGE_BYTES_MAX;
+use object_store::ObjectMeta;
 use prost::Message;
 use tokio::sync::mpsc;
 
@@ -234,6 +235,20 @@ impl Target {
         let mut start = file.clone();
         start.bytes = file.bytes.min(HEADER_BYTES_MAX);
         Ok(FileReader::open(self, &start).await?.1)
+    }
+
+    /// Whether a file starts with [`MAGIC`], or with what the usual faults leave of it: it is cut short, has
+    /// one other byte, or has only zeros. `false` if the file does not exist.
+    pub(crate) async fn starts_like_backup(&self, meta: &ObjectMeta) -> Result<bool, BackupError> {
+        let mut file = BackupFile::new(meta.clone(), Header::default());
+        file.bytes = file.bytes.min(MAGIC.len() as u64);
+        let start = match self.download(&file).try_next().await {
+            Err(error) if error.is_deleted() => return Ok(false),
+            start => start?.unwrap_or_default(),
+        };
+        let changed = start.iter().zip(MAGIC).filter(|(found, magic)| found != magic);
+        let changed_max = usize::from(start.len() == MAGIC.len());
+        Ok(changed.count() <= changed_max || start.iter().all(|byte| *byte == 0))
     }
 
     /// Reads the header of a file of a chain; `None` if the file is corrupt, foreign or deleted.

@@ -7,22 +7,26 @@
 
 use std::fs::{self, File, TryLockError};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use object_store::{Error, ObjectStoreExt};
 use rustix::fs::{Mode, OFlags};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::error::BackupError;
 use crate::file::Header;
 use crate::target::Target;
 
 const LOCK: &str = "LOCK";
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
-/// An S3 lock expires after this long without a renewal.
-const EXPIRY: Duration = Duration::from_secs(8);
+/// How often the lock is read. On S3, a read costs a tenth of a write, and leaves no version behind.
+const POLL_INTERVAL: Duration = Duration::from_secs(4);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
+/// A renewal starts over after this long, so that one hung request does not cost the lock.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(15);
+/// An S3 lock expires when this many reads have found it unchanged: after a minute. Counting time instead
+/// would let it expire during an outage of S3, which the holder's upload may survive.
+const UNCHANGED_READS_MAX: u32 = 15;
 
 /// The lock of a target, for one process.
 pub struct TargetLock {
@@ -46,7 +50,7 @@ impl TargetLock {
     /// Waits until this process owns the lock. Calls `on_wait` if another process owns it.
     pub async fn acquire(&mut self, on_wait: impl FnOnce()) -> Result<(), BackupError> {
         let mut on_wait = Some(on_wait);
-        let mut last_seen = (Bytes::new(), Instant::now());
+        let mut last_seen = (Bytes::new(), 0);
         while !self.try_acquire(&mut last_seen).await? {
             if let Some(on_wait) = on_wait.take() {
                 on_wait();
@@ -56,17 +60,21 @@ impl TargetLock {
         Ok(())
     }
 
-    async fn try_acquire(&mut self, last_seen: &mut (Bytes, Instant)) -> Result<bool, BackupError> {
+    /// `last_seen` is the content of the object, and how often it has been read again.
+    async fn try_acquire(&mut self, last_seen: &mut (Bytes, u32)) -> Result<bool, BackupError> {
         if let Some(folder) = &self.target.local_path {
             self.target.check_not_linked(LOCK)?;
             self.file = lock_folder(folder)?;
             return Ok(self.file.is_some());
         }
         if let Some(content) = self.other_owner().await? {
-            if content != last_seen.0 {
-                *last_seen = (content, Instant::now());
-            }
-            if last_seen.1.elapsed() < EXPIRY {
+            let unchanged_reads = if content == last_seen.0 {
+                last_seen.1 + 1
+            } else {
+                0
+            };
+            *last_seen = (content, unchanged_reads);
+            if unchanged_reads < UNCHANGED_READS_MAX {
                 return Ok(false);
             }
         }
@@ -75,16 +83,27 @@ impl TargetLock {
 
     /// Renews the lock until another process has taken it.
     pub async fn wait_lost(&self) {
+        let mut renewed_at = Instant::now();
         while self.file.is_none() {
-            sleep(RENEWAL_INTERVAL).await;
-            match self.other_owner().await {
-                Ok(Some(_)) => return,
-                // The writes of files report an unreachable target.
-                Ok(None) => _ = self.renew().await,
-                Err(_) => {}
+            sleep(POLL_INTERVAL).await;
+            // The writes of files report an unreachable target.
+            if let Ok(Ok(false)) = timeout(RENEWAL_TIMEOUT, self.keep(&mut renewed_at)).await {
+                return;
             }
         }
         std::future::pending().await
+    }
+
+    /// Renews the lock if that is due. Returns whether this process still owns it.
+    async fn keep(&self, renewed_at: &mut Instant) -> Result<bool, BackupError> {
+        if self.other_owner().await?.is_some() {
+            return Ok(false);
+        }
+        if renewed_at.elapsed() >= RENEWAL_INTERVAL {
+            self.renew().await?;
+            *renewed_at = Instant::now();
+        }
+        Ok(true)
     }
 
     /// Releases the lock if this process owns it. If S3 does not respond, the lock expires instead.
@@ -95,7 +114,7 @@ impl TargetLock {
                 let _ = self.target.store.delete(&self.target.join(LOCK)).await;
             }
         };
-        let _ = timeout(RENEWAL_INTERVAL, deletion).await;
+        let _ = timeout(POLL_INTERVAL, deletion).await;
     }
 
     /// Returns the content of the object if another process has written it.

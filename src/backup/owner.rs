@@ -8,7 +8,7 @@
 use object_store::ObjectStoreExt;
 
 use crate::error::BackupError;
-use crate::file::{EXTENSION, RootListing, cluster_of};
+use crate::file::{EXTENSION, RootListing, cluster_of, parse_cluster_id};
 use crate::target::Target;
 
 const OWNER: &str = "OWNER";
@@ -53,13 +53,15 @@ impl Target {
             return Ok(owners);
         };
         self.check_not_linked(OWNER)?;
-        let invalid = || self.invalid("the file OWNER is invalid. Next: delete it");
+        // A file with other contents is unrelated, and must not block a restore.
         if !(1..=BYTES_MAX).contains(&meta.size) {
-            return Err(invalid());
+            return Ok(owners);
         }
         let content = self.store.get(&meta.location).await?.bytes().await?;
-        for line in String::from_utf8_lossy(&content).lines() {
-            owners.push(u64::from_str_radix(line, 16).map_err(|_| invalid())?);
+        let content = String::from_utf8_lossy(&content);
+        let adopted: Option<Vec<u64>> = content.lines().map(parse_cluster_id).collect();
+        for cluster_id in adopted.unwrap_or_default() {
+            owners.push(cluster_id);
             owners.is_adopted = true;
         }
         Ok(owners)

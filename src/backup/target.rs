@@ -1,10 +1,8 @@
 //! The location of a backup: a file, a folder, or a path in an S3 bucket.
 
 use std::fmt;
-use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
@@ -13,15 +11,13 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::{Error, ObjectMeta, ObjectStore, ObjectStoreExt};
 
-use crate::bucket::{Bucket, RETRY_PAUSE_MAX};
+use crate::bucket::Bucket;
 use crate::error::BackupError;
 use crate::file::BackupFile;
 use crate::upload::{IfExists, REQUESTS_MAX, Upload};
 
 /// Length of each request of a download, in bytes.
 const PIECE_BYTES: u64 = 4 << 20;
-/// How long an S3 read is retried. This is generous because a failed restore has to start over.
-const READ_RETRY_TIME: Duration = Duration::from_mins(10);
 
 /// The location of a backup. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -75,17 +71,25 @@ impl Target {
             }
             Some(("s3", rest)) => {
                 let (name, path) = rest.split_once('/').unwrap_or((rest, ""));
-                let bucket = Bucket::new(name)?;
-                Ok(Target {
-                    store: bucket.store.clone(),
-                    root: Path::parse(path)?,
-                    local_path: None,
-                    bucket: Some(bucket),
-                    text: text.to_owned(),
-                })
+                Ok(Target::in_bucket(Bucket::new(name)?, Path::parse(path)?, text))
             }
             Some(_) => Err("expected a file, a folder, or s3://BUCKET/PATH".into()),
         }
+    }
+
+    pub(crate) fn in_bucket(bucket: Bucket, root: Path, text: &str) -> Target {
+        Target {
+            store: bucket.store.clone(),
+            root,
+            local_path: None,
+            bucket: Some(bucket),
+            text: text.to_owned(),
+        }
+    }
+
+    /// Whether the target is in S3, where each request costs money.
+    pub fn is_bucket(&self) -> bool {
+        self.bucket.is_some()
     }
 
     /// Returns the error `Invalid` for this target.
@@ -99,14 +103,15 @@ impl Target {
     /// Checks that the entry `name` of a folder is no symbolic link. Anyone who may write to the target could
     /// otherwise make this process write or delete files elsewhere.
     pub(crate) fn check_not_linked(&self, name: &str) -> Result<(), BackupError> {
-        if self
-            .local_path
-            .as_ref()
-            .is_some_and(|folder| !name.is_empty() && folder.join(name).is_symlink())
-        {
+        if self.is_linked(name) {
             return Err(self.invalid(format!("{name} is a symbolic link. Next: remove it")));
         }
         Ok(())
+    }
+
+    pub(crate) fn is_linked(&self, name: &str) -> bool {
+        let folder = self.local_path.as_ref();
+        folder.is_some_and(|folder| !name.is_empty() && folder.join(name).is_symlink())
     }
 
     pub(crate) fn join(&self, path: &str) -> Path {
@@ -196,50 +201,41 @@ impl Target {
     ) -> Result<Upload, BackupError> {
         let name = self.name_at(path);
         let location = self.join(path);
-        if if_exists == IfExists::Replace {
-            return Ok(Upload::new(self.store.clone(), location, name, estimated_bytes));
-        }
-        if self.find(&location).await?.is_some() {
+        if if_exists == IfExists::Fail && self.find(&location).await?.is_some() {
             return Err(BackupError::Exists(name));
         }
-        if let Some(root) = &self.local_path {
-            // Collecting drops the final slash that an empty path adds.
-            let file = PathBuf::from_iter(&root.join(path));
-            return Upload::to_new_file(self.store.clone(), file, name, estimated_bytes);
+        let store = self.store.clone();
+        match (&self.bucket, if_exists) {
+            (Some(_), IfExists::Replace) => Ok(Upload::to_bucket(store, location, name, estimated_bytes)),
+            (Some(bucket), IfExists::Fail) => {
+                let store = bucket.create_only.clone();
+                Ok(Upload::to_bucket(store, location, name, estimated_bytes))
+            }
+            (None, IfExists::Replace) => Ok(Upload::new(store, location, name, estimated_bytes)),
+            (None, IfExists::Fail) => {
+                let root = self
+                    .local_path
+                    .as_ref()
+                    .expect("a target is local or in a bucket");
+                // Collecting drops the final slash that an empty path adds.
+                let file = PathBuf::from_iter(&root.join(path));
+                Upload::to_new_file(store, file, name, estimated_bytes)
+            }
         }
-        let bucket = self.bucket.as_ref().expect("a target is local or in a bucket");
-        Ok(Upload::new(
-            bucket.create_only.clone(),
-            location,
-            name,
-            estimated_bytes,
-        ))
     }
 
     pub(crate) fn download(&self, file: &BackupFile) -> BoxStream<'static, Result<Bytes, BackupError>> {
-        let target = self.clone();
+        let store = self.store.clone();
         let path = file.path.clone();
         let len = file.bytes;
         // Tasks, so that requests continue while the stream is not polled.
         let reads = stream::iter((0..len).step_by(PIECE_BYTES as usize)).map(move |start| {
-            tokio::spawn(
-                target
-                    .clone()
-                    .read_range(path.clone(), start..len.min(start + PIECE_BYTES)),
-            )
+            let store = store.clone();
+            let path = path.clone();
+            let range = start..len.min(start + PIECE_BYTES);
+            tokio::spawn(async move { store.get_range(&path, range).await.map_err(BackupError::from) })
         });
         let pieces = reads.buffered(REQUESTS_MAX);
         pieces.map(|piece| piece.map_err(std::io::Error::other)?).boxed()
-    }
-
-    async fn read_range(self, path: Path, range: Range<u64>) -> Result<Bytes, BackupError> {
-        let started = Instant::now();
-        loop {
-            let may_retry = self.local_path.is_none() && started.elapsed() < READ_RETRY_TIME;
-            match self.store.get_range(&path, range.clone()).await {
-                Err(Error::Generic { .. }) if may_retry => tokio::time::sleep(RETRY_PAUSE_MAX).await,
-                read => return Ok(read?),
-            }
-        }
     }
 }

@@ -8,10 +8,11 @@ use bytes::Bytes;
 use nezha_vlog::fs::{OsFs, sync_parent};
 use object_store::buffered::BufWriter;
 use object_store::path::Path;
-use object_store::{Error, ObjectStore};
+use object_store::{Error, ObjectStore, ObjectStoreExt, PutMultipartOptions};
 use tempfile::TempPath;
 use tokio::io::AsyncWriteExt;
 
+use crate::bucket::SignAgain;
 use crate::error::BackupError;
 
 /// Number of concurrent requests for one file.
@@ -37,6 +38,26 @@ pub(crate) struct Upload {
     /// `None` once the file is finished.
     writer: Option<BufWriter>,
     rename: Option<Rename>,
+    /// `None` for a local file, which may be readable without being durable.
+    read_back: Option<ReadBack>,
+}
+
+/// Recognizes an object as the result of this upload. If the response to the last request gets lost, S3
+/// refuses its retry, because the name is taken or the multipart upload has ended.
+struct ReadBack {
+    store: Arc<dyn ObjectStore>,
+    location: Path,
+    bytes: u64,
+    /// The last bytes, which end with the checksum of the whole file.
+    tail: Bytes,
+}
+
+impl ReadBack {
+    async fn matches(&self) -> bool {
+        let tail = self.bytes - self.tail.len() as u64..self.bytes;
+        let found = self.store.get_range(&self.location, tail).await;
+        found.is_ok_and(|found| found == self.tail)
+    }
 }
 
 /// Gives a complete local file its name unless that is taken. `object_store` would replace the other file.
@@ -62,12 +83,33 @@ impl Upload {
         estimated_bytes: u64,
     ) -> Upload {
         let part_bytes = PART_BYTES_MIN.max(estimated_bytes / PARTS_MAX) as usize;
-        let writer = BufWriter::with_capacity(store, location, part_bytes);
+        let options = PutMultipartOptions::default().with_retry_policy(Arc::new(SignAgain));
+        let writer = BufWriter::with_capacity(store, location, part_bytes)
+            .with_max_concurrency(REQUESTS_MAX)
+            .with_extensions(options.extensions);
         Upload {
             name,
-            writer: Some(writer.with_max_concurrency(REQUESTS_MAX)),
+            writer: Some(writer),
             rename: None,
+            read_back: None,
         }
+    }
+
+    /// Like [`Upload::new`], for an object in S3.
+    pub(crate) fn to_bucket(
+        store: Arc<dyn ObjectStore>,
+        location: Path,
+        name: String,
+        estimated_bytes: u64,
+    ) -> Upload {
+        let mut upload = Upload::new(store.clone(), location.clone(), name, estimated_bytes);
+        upload.read_back = Some(ReadBack {
+            store,
+            location,
+            bytes: 0,
+            tail: Bytes::new(),
+        });
+        upload
     }
 
     /// Starts a local file at the absolute path `to`, which never replaces another one.
@@ -87,15 +129,24 @@ impl Upload {
 
     /// Appends bytes. Waits while the target is slow.
     pub(crate) async fn put(&mut self, bytes: Bytes) -> Result<(), BackupError> {
+        if let Some(read_back) = &mut self.read_back {
+            read_back.bytes += bytes.len() as u64;
+            read_back.tail = bytes.clone();
+        }
         let writer = self.writer.as_mut().expect("only `finish` takes it");
         Ok(writer.put(bytes).await?)
     }
 
     /// Completes the file, and returns when it is durable.
     pub(crate) async fn finish(mut self) -> Result<(), BackupError> {
-        match self.complete().await {
-            Err(error) if is_name_taken(&error) => Err(BackupError::Exists(self.name.clone())),
-            completed => Ok(completed?),
+        let error = match self.complete().await {
+            Ok(()) => return Ok(()),
+            Err(error) if is_name_taken(&error) => BackupError::Exists(self.name.clone()),
+            Err(error) => error.into(),
+        };
+        match self.read_back.take() {
+            Some(read_back) if !error.is_unavailable() && read_back.matches().await => Ok(()),
+            _ => Err(error),
         }
     }
 
