@@ -26,6 +26,8 @@ pub(super) const CHUNK_BYTES: usize = 2 << 20;
 const TRANSFERS_MAX: usize = 8;
 /// Time without a request after which a transfer is aborted.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A request for this offset only keeps the transfer alive, while the client waits for its target.
+const KEEP_ALIVE_OFFSET: u64 = u64::MAX;
 /// Maximum time that a request waits for its chunk.
 const CHUNK_WAIT: Duration = Duration::from_secs(2);
 
@@ -145,6 +147,10 @@ impl Transfers {
         let mut last = ReadSnapshotResponse::default();
         let mut last_offset = 0;
         while let Ok(Some((offset, response_tx))) = timeout(IDLE_TIMEOUT, requests.recv()).await {
+            if offset == KEEP_ALIVE_OFFSET {
+                let _ = response_tx.send(Ok(ReadSnapshotResponse::default()));
+                continue;
+            }
             if offset == last_offset + last.chunk.len() as u64 {
                 last = ReadSnapshotResponse::default();
                 last_offset = offset;
