@@ -6,6 +6,7 @@ mod crash_steps;
 mod golden;
 pub(crate) mod restore;
 mod s3;
+mod slow_bucket;
 mod stalled;
 
 use std::path::{Path, PathBuf};

@@ -59,6 +59,11 @@ impl Jumps {
         self.polled_at = Some(polled_at);
     }
 
+    /// Whether the clock has jumped since the last log file.
+    pub fn is_pending(&self) -> bool {
+        self.is_pending
+    }
+
     /// Returns the jumps for the header of the log file that ends at `index`.
     pub fn up_to(&self, index: u64) -> Vec<u64> {
         let newest = &self.recorded[self.recorded.len().saturating_sub(JUMPS_MAX - 1)..];

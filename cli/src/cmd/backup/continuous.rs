@@ -10,8 +10,10 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use clap::Args;
-use nezha_api::v1::{LogPosition, ReadLogRequest, RecordBackupRequest};
-use nezha_backup::{BackupError, Catalog, Header, IfExists, IndexHash, Target, TargetLock, chain_name};
+use nezha_api::v1::{LogPosition, RecordBackupRequest};
+use nezha_backup::{
+    BackupError, Catalog, Header, IfExists, IndexHash, Target, TargetLock, chain_name, is_idle_log,
+};
 use nezha_support::signals::listen;
 use tokio::signal::unix::SignalKind;
 use tokio::sync::Mutex;
@@ -20,13 +22,17 @@ use tokio::time::{Instant, sleep};
 use super::clock::{Jumps, with_log_time};
 use super::progress::print_event;
 use super::snapshot::Download;
-use super::source::{BackupSource, Candidate, MemberConnection, RETRY_DELAY, retry};
+use super::source::{BackupSource, Candidate, MemberConnection, RETRY_DELAY};
 use crate::context::Context;
 use crate::error::{CliError, Exit};
 use crate::output::format_bytes;
 
 /// How often a log file is written. It leaves time for an election and the upload within the promised 10 s.
 const LOG_INTERVAL: Duration = Duration::from_secs(4);
+/// How often a bucket receives a log file while the cluster is idle. Such a file only advances the time.
+const IDLE_LOG_INTERVAL: Duration = Duration::from_mins(1);
+/// Idle files that follow the last write at the usual interval, so that the seconds after it can be restored.
+const TRAILING_FILES: u32 = 2;
 /// Copy the log early once this much has accumulated, because members retain only a little of it.
 const LOG_FILE_BYTES: u64 = 16 << 20;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -38,7 +44,7 @@ const CONTACT_TIMEOUT: Duration = Duration::from_secs(15);
 /// The log must grow beyond this size before its size alone triggers a new snapshot.
 const LOG_BYTES_MIN: u64 = 256 << 20;
 /// Bounds on the time between listings of the target, which detect deleted files. The upper bound is below
-/// the backup age that triggers an alert.
+/// the backup age that triggers an alert, and always applies to a bucket.
 const LIST_INTERVAL_MIN: Duration = Duration::from_secs(10);
 const LIST_INTERVAL_MAX: Duration = Duration::from_mins(4);
 /// After a listing, pause for this multiple of the time it took, within the bounds above.
@@ -47,7 +53,7 @@ const LIST_PAUSE_FACTOR: u32 = 50;
 const OWNER_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum backoff after failed snapshots. Each attempt puts load on a member.
 const SNAPSHOT_RETRY_DELAY_MAX: Duration = Duration::from_mins(1);
-/// How long a snapshot may wait for the log. The member aborts a snapshot after 30 s without a request.
+/// How long a snapshot may wait for the log.
 const LOG_WAIT: Duration = Duration::from_secs(20);
 /// After a hash, pause for this multiple of the time it took, because it reads a member's whole index.
 const HASH_PAUSE_FACTOR: u32 = 100;
@@ -66,6 +72,27 @@ pub struct RunArgs {
     /// Maximum time between snapshots. A shorter interval takes more space but makes restores faster
     #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = humantime::parse_duration)]
     snapshot_interval: Duration,
+}
+
+impl RunArgs {
+    /// Returns how long the log of an idle cluster may wait. Snapshots and deletions are due by its time.
+    fn idle_log_interval(&self) -> Duration {
+        if self.target.is_bucket() {
+            IDLE_LOG_INTERVAL.min(self.snapshot_interval).min(self.retention)
+        } else {
+            Duration::ZERO
+        }
+    }
+
+    /// Returns the time until the next listing, after one that `took` this long.
+    fn list_interval(&self, took: Duration) -> Duration {
+        let interval = if self.target.is_bucket() {
+            LIST_INTERVAL_MAX
+        } else {
+            (took * LIST_PAUSE_FACTOR).clamp(LIST_INTERVAL_MIN, LIST_INTERVAL_MAX)
+        };
+        interval.min(self.retention)
+    }
 }
 
 /// Runs until SIGTERM, or until an error that a retry cannot mend.
@@ -173,6 +200,9 @@ async fn write_chains(
             jumps: RefCell::new(Jumps::new(&header)),
             name: header.chain,
             end: Cell::new(header.end),
+            copied_at: Cell::new(Instant::now()),
+            idle_files: Cell::new(0),
+            awaited_index: Cell::new(0),
             snapshot_index: Cell::new(u64::MAX),
             intact_index: Cell::new(header.intact_index),
             oldest_restorable_ms: Cell::new(0),
@@ -242,6 +272,12 @@ struct Chain<'a> {
     name: String,
     /// End of the last log file.
     end: Cell<LogPosition>,
+    /// When the last log file was started.
+    copied_at: Cell<Instant>,
+    /// Number of log files since the last one with a write.
+    idle_files: Cell<u32>,
+    /// Log index of the newest snapshot, which the log must reach even if the cluster is idle.
+    awaited_index: Cell<u64>,
     /// Log index of a snapshot after which no log file is missing; `u64::MAX` if there is none.
     snapshot_index: Cell<u64>,
     /// See [`Header::intact_index`].
@@ -267,15 +303,18 @@ impl Chain<'_> {
     /// Returns when no member has the next log entry.
     async fn write_log(&self, source: &mut BackupSource) -> Result<(), CliError> {
         let mut due = Instant::now();
-        let mut contact_at = Instant::now();
+        // Not the time of the last success, which a slow target may have delayed.
+        let mut lost_at = None;
         let mut misses = 0;
         while misses < MISSES_MAX {
             match self.poll_log(source, &mut due).await {
                 Ok(has_log) => {
                     misses = if has_log { 0 } else { misses + 1 };
-                    contact_at = Instant::now();
+                    lost_at = None;
                 }
-                Err(error @ CliError::Client(_)) if contact_at.elapsed() > CONTACT_TIMEOUT => {
+                Err(error @ CliError::Client(_))
+                    if lost_at.get_or_insert_with(Instant::now).elapsed() > CONTACT_TIMEOUT =>
+                {
                     return Err(error);
                 }
                 Err(error) => {
@@ -312,24 +351,52 @@ impl Chain<'_> {
             sleep(POLL_INTERVAL).await;
             return Ok(from.log_bytes.is_some());
         }
-        if from.position.index > after.index {
+        let is_idle = self.is_idle(&from).await?;
+        let may_wait = is_idle && !self.needs_idle_file();
+        if from.position.index > after.index && !may_wait {
             self.copy_log(&from, last_hash).await?;
             self.log_bytes
                 .update(|earlier| earlier + from.log_bytes.unwrap_or(0));
             self.end.set(from.position);
             self.jumps.borrow_mut().commit(from.position.index);
+            self.copied_at.set(asked_at);
+            self.idle_files
+                .update(|files| if is_idle { files + 1 } else { 0 });
         }
         *due = asked_at + LOG_INTERVAL;
         let end = self.end.get();
+        // The backup lacks no write up to this time.
+        let complete_ms = if may_wait {
+            from.position.time_ms
+        } else {
+            end.time_ms
+        };
         let restorable =
-            (end.index >= self.snapshot_index.get()).then(|| self.oldest_restorable_ms.get()..=end.time_ms);
+            (end.index >= self.snapshot_index.get()).then(|| self.oldest_restorable_ms.get()..=complete_ms);
         // This is a log entry, so that the next file also advances the time of an idle cluster.
         record(&from.member, &self.name, end.index, restorable).await;
         Ok(true)
     }
 
+    /// Whether nothing has been written between the last log file and the position of `from`.
+    async fn is_idle(&self, from: &Candidate) -> Result<bool, CliError> {
+        let after = self.end.get();
+        if from.position.index <= after.index || from.position.revision != after.revision {
+            return Ok(false);
+        }
+        let log = from.read_log(after.index + 1, Duration::ZERO).await?;
+        Ok(log.next_index > from.position.index && is_idle_log(log.entries))
+    }
+
+    /// Whether a log file is due although it would contain no write.
+    fn needs_idle_file(&self) -> bool {
+        self.idle_files.get() < TRAILING_FILES
+            || self.copied_at.get().elapsed() >= self.args.idle_log_interval()
+            || self.end.get().index < self.awaited_index.get()
+            || self.jumps.borrow().is_pending()
+    }
+
     async fn copy_log(&self, from: &Candidate, last_hash: Option<IndexHash>) -> Result<(), CliError> {
-        let member = &from.member;
         let after = self.end.get().index;
         let started = Instant::now();
         let bytes = from.log_bytes.unwrap_or(0);
@@ -348,18 +415,7 @@ impl Chain<'_> {
             .target
             .create(&header.path_in_chain(), &header, bytes, IfExists::Replace)
             .await?;
-        let read = async |first_index| {
-            let last_index = header.end.index;
-            let request = ReadLogRequest {
-                first_index,
-                last_index,
-            };
-            let call = async || member.reader.read_log(&member.endpoint, &request).await;
-            let (responder, response) = retry(started.elapsed() + 2 * RETRY_DELAY, call).await?;
-            member
-                .check_cluster(responder.cluster_id, header.end.cluster_id)
-                .map(|()| response)
-        };
+        let read = |first_index| from.read_log(first_index, started.elapsed());
         let mut response = read(after + 1).await?;
         while response.next_index <= header.end.index {
             let (next, written) = tokio::join!(read(response.next_index), file.write(response.entries));
@@ -414,12 +470,12 @@ impl Chain<'_> {
     async fn prune_and_snapshot(&self, source: &mut BackupSource) -> Result<(), CliError> {
         let RunArgs {
             target,
-            retention,
             snapshot_interval,
+            ..
         } = self.args;
         let listed_at = Instant::now();
         let catalog = Catalog::of_chains(target).await?;
-        let pause = (listed_at.elapsed() * LIST_PAUSE_FACTOR).clamp(LIST_INTERVAL_MIN, LIST_INTERVAL_MAX);
+        let pause = self.args.list_interval(listed_at.elapsed());
         catalog.check_owner(self.end.get().cluster_id)?;
         let last_snapshot = self.last_snapshot(&catalog);
         if last_snapshot.is_none() {
@@ -432,7 +488,7 @@ impl Chain<'_> {
             let is_due = || age() >= *snapshot_interval || self.log_bytes.get() > log_bytes_max();
             while self.end.get().index <= last.index || !is_due() {
                 sleep(POLL_INTERVAL).await;
-                if listed_at.elapsed() > pause.min(*retention) {
+                if listed_at.elapsed() > pause {
                     return Ok(());
                 }
             }
@@ -443,6 +499,7 @@ impl Chain<'_> {
         transfer
             .member
             .check_cluster(transfer.position.cluster_id, self.end.get().cluster_id)?;
+        self.awaited_index.set(transfer.position.index);
         // A snapshot that appears before the log has reached it would leave a gap after the previous one.
         let deadline = Instant::now() + LOG_WAIT;
         while last_snapshot.is_some()

@@ -4,6 +4,7 @@ use nezha_api::v1::{LogPosition, ReadSnapshotRequest, ReadSnapshotResponse, Reco
 use nezha_backup::{BackupError, EXTENSION, Header, IfExists, Target, chain_name};
 use nezha_client::{ClientError, FailureKind};
 use nezha_support::time::format_time;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::progress::{ByteProgress, print_event};
@@ -22,6 +23,8 @@ pub struct Download {
     id: u64,
     started: Instant,
     estimated_bytes: u64,
+    /// Runs [`MemberConnection::keep_alive`] until it is dropped.
+    _keep_alive: JoinSet<()>,
 }
 
 impl Download {
@@ -32,12 +35,15 @@ impl Download {
         source.skip_member();
         let request = ReadSnapshotRequest::default();
         let (_, first) = member.reader.read_snapshot(&member.endpoint, &request).await?;
+        let mut keep_alive = JoinSet::new();
+        keep_alive.spawn(member.clone().keep_alive(first.transfer_id));
         Ok(Download {
             member,
             position: first.position.unwrap_or_default(),
             started: Instant::now(),
             id: first.transfer_id,
             estimated_bytes: first.estimated_bytes,
+            _keep_alive: keep_alive,
         })
     }
 
@@ -120,6 +126,7 @@ pub async fn save(context: &Context, target: &Target) -> Result<(), CliError> {
         {
             // In a folder, the next attempt has another name.
             Err(error @ CliError::Backup(BackupError::Exists(_))) if !is_folder => return Err(error),
+            Err(CliError::Backup(error)) if error.is_unavailable() => return Err(error.into()),
             Err(error) if error.exit() != Exit::Denied && retries.next().is_some() => {
                 print_event(format!(
                     "snapshot failed, starting again  error={}",

@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use nezha_api::v1::{Agreement, GetPositionRequest, HashRequest, LogPosition, RecordBackupRequest};
+use nezha_api::v1::{
+    Agreement, GetPositionRequest, HashRequest, LogPosition, ReadLogRequest, ReadLogResponse,
+    ReadSnapshotRequest, RecordBackupRequest,
+};
 use nezha_backup::IndexHash;
 use nezha_client::{Client, ClientError, ClientOptions, EndpointFailure, FailureKind};
 use tokio::time::{Instant, sleep, timeout};
@@ -26,6 +29,8 @@ const NEXT_MEMBER_DELAY: Duration = Duration::from_millis(200);
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(10);
 /// Time after which a member aborts a snapshot without requests.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(30);
+/// Pause between the requests that keep a snapshot alive.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Repeats `call` for up to `time` while members are unavailable. A copy passes the time that it would lose
 /// by starting again at another member.
@@ -62,6 +67,22 @@ pub struct Candidate {
     pub position: LogPosition,
     /// Size of the log after the requested position; `None` if the member lacks a part of it.
     pub log_bytes: Option<u64>,
+}
+
+impl Candidate {
+    /// Reads log entries from `first_index` on, at most up to the position. `spent` is the time that starting
+    /// again at another member would lose.
+    pub async fn read_log(&self, first_index: u64, spent: Duration) -> Result<ReadLogResponse, ClientError> {
+        let member = &self.member;
+        let request = ReadLogRequest {
+            first_index,
+            last_index: self.position.index,
+        };
+        let call = async || member.reader.read_log(&member.endpoint, &request).await;
+        let (responder, response) = retry(spent + 2 * RETRY_DELAY, call).await?;
+        member.check_cluster(responder.cluster_id, self.position.cluster_id)?;
+        Ok(response)
+    }
 }
 
 impl MemberConnection {
@@ -127,6 +148,22 @@ impl MemberConnection {
             applied_index: response.applied_index,
             hash: response.hash,
         })
+    }
+
+    /// Keeps the member from aborting a snapshot while this process waits for the target. Never returns.
+    pub async fn keep_alive(self, transfer_id: u64) {
+        // Members of 0.5.0 refuse this offset, but also count the request as a sign of life.
+        let request = ReadSnapshotRequest {
+            transfer_id,
+            offset: u64::MAX,
+        };
+        loop {
+            sleep(KEEP_ALIVE_INTERVAL).await;
+            // The next read of a chunk reports any problem.
+            let _ = self
+                .in_time(self.reader.read_snapshot(&self.endpoint, &request))
+                .await;
+        }
     }
 
     /// Records the progress of a backup in the cluster.
