@@ -117,6 +117,7 @@ services:
       AWS_ENDPOINT:
       AWS_ALLOW_HTTP:
       AWS_TIMEOUT:
+      AWS_CHECKSUM_ALGORITHM:
     # Not a named volume, which `down --volumes` would delete together with the data of the members.
     volumes: ["${NEZHA_BACKUP_FOLDER:-/dev/null}:/backup"]
 
