@@ -9,7 +9,7 @@ image: nezha:dev
 # Number of members: 3, 5 or 7. The leader adds and removes members when it changes.
 replicas: 3
 
-# kvd uses a quarter of the memory limit for its index cache: see docs/using/limits.md.
+# kvd sizes its caches by the memory limit: see docs/using/limits.md.
 # A CPU limit would delay heartbeats and commits.
 resources:
   requests: {cpu: 250m, memory: 2Gi}

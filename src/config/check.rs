@@ -154,13 +154,10 @@ impl Config {
         // Four values: one that arrives, one in the queue of the log, and two more so that these two never
         // wait for each other.
         self.values_bytes_max = (4 * (self.value_bytes_max + MIB / 2)).max(64 * MIB);
-        self.memory_bytes = memory_bytes() / self.machine_nodes;
-        self.gc_memory_bytes = (self.memory_bytes / 8).clamp(16 * MIB, nezha_store::gc::MEMORY_BYTES_MAX);
-        let default = (self.memory_bytes / 8).max(64 * MIB);
-        check_bytes(
+        self.divide_memory(memory_bytes() / self.machine_nodes);
+        check_range(
             "client-memory-bytes",
-            &mut self.client_memory_bytes,
-            default,
+            self.client_memory_bytes,
             16 * MIB..=1 << 50,
         )?;
         // With less than eight segments, the active segment alone could stall writes.
@@ -171,15 +168,7 @@ impl Config {
             1024 * MIB,
             range,
         )?;
-        check_bytes(
-            "log-cache-bytes",
-            &mut self.log_cache_bytes,
-            default_log_cache_bytes(self.memory_bytes),
-            MIB..=64 * 1024 * MIB,
-        )?;
-        if self.index_cache_bytes == 0 {
-            self.index_cache_bytes = (self.memory_bytes / 4).max(32 * MIB);
-        }
+        check_range("log-cache-bytes", self.log_cache_bytes, MIB..=64 * 1024 * MIB)?;
         check_range("index-cache-bytes", self.index_cache_bytes, MIB..=1 << 50)
     }
 
@@ -197,12 +186,6 @@ impl Config {
         }
         Ok(())
     }
-}
-
-/// Returns the entry cache limit for a member with `memory_bytes`. From 2 GiB on, it holds all large writes
-/// in flight, with space left for a follower that is a few values behind.
-pub(super) fn default_log_cache_bytes(memory_bytes: u64) -> u64 {
-    (memory_bytes / 16).clamp(32 * MIB, 256 * MIB)
 }
 
 /// Replaces 0 by `default`, or by the start of the range if that is more. Then checks the range.

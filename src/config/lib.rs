@@ -12,6 +12,7 @@ mod etcd_settings;
 mod history;
 mod membership;
 mod memory;
+mod memory_shares;
 mod options;
 mod restore;
 mod sources;

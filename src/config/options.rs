@@ -152,7 +152,7 @@ pub struct Config {
     #[arg(hide_default_value = true, value_parser = parse_bytes)]
     pub log_cache_bytes: u64,
     /// Memory for caching the key index [default, or 0: a quarter of the machine's or cgroup's memory,
-    /// divided among the nodes of kvd local]
+    /// divided among the nodes of kvd local; down to an eighth if the rest of the node needs more]
     #[arg(long, value_name = "BYTES", default_value = "0", hide_default_value = true)]
     #[arg(value_parser = parse_bytes)]
     pub index_cache_bytes: u64,

@@ -173,11 +173,60 @@ fn units() {
     assert!(parse_bytes("MiB").is_err() && parse_bytes("99999999999GiB").is_err());
 }
 
+/// Returns the default configuration of a member with `memory_bytes`.
+fn with_memory(memory_bytes: u64) -> Config {
+    let mut config = resolve(&[]).unwrap();
+    config.client_memory_bytes = 0;
+    config.log_cache_bytes = 0;
+    config.index_cache_bytes = 0;
+    config.divide_memory(memory_bytes);
+    config
+}
+
+/// Regression: the documented worst case of a member with 2 GiB was more than 3 GiB.
+#[test]
+fn the_worst_case_fits_into_the_memory_from_2_gib_on() {
+    let rocks = nezha_store::index::RocksOptions::default();
+    let memtables = rocks.write_buffer_bytes as u64 * u64::from(rocks.write_buffers.unsigned_abs());
+    // The rows of "Node memory" in limits.md that no option controls.
+    let fixed = memtables + (170 + 118) * MIB;
+    let small = (2048..4096).step_by(7).map(|mib| mib * MIB);
+    let large = (4..=64).chain([1000, 16_000]).map(|gib| gib << 30);
+    for memory in small.chain(large).flat_map(|bytes| [bytes, bytes + 12_345]) {
+        let config = with_memory(memory);
+        let clients = nezha_connection::memory::ceiling_bytes(config.client_memory_bytes);
+        let caches = config.index_cache_bytes + config.log_cache_bytes + config.watch_cache_bytes;
+        let worst_case = clients + caches + config.gc_memory_bytes + fixed;
+        assert!(worst_case <= memory, "{worst_case} of {memory} bytes");
+        // The limits on connections and leases follow from this budget.
+        assert_eq!(config.client_memory_bytes, memory / 8);
+    }
+}
+
+#[test]
+fn the_index_cache_and_gc_have_their_full_shares_from_3_gib_on() {
+    for (memory, index_cache, gc) in [
+        (0, 32, 16),
+        (1024, 128, 64),
+        (2048, 256, 128),
+        (3072, 768, 256),
+        (8192, 2048, 256),
+    ] {
+        let config = with_memory(memory * MIB);
+        assert_eq!(config.index_cache_bytes, index_cache * MIB, "{memory} MiB");
+        assert_eq!(config.gc_memory_bytes, gc * MIB, "{memory} MiB");
+    }
+}
+
 #[test]
 fn nodes_of_one_machine_share_the_memory_for_the_index() {
     let bytes = |args: &[&str]| resolve(args).unwrap().index_cache_bytes;
-    let (one, two) = (bytes(&[]), bytes(&["--machine-nodes=2"]));
-    assert!(two >= 32 * MIB && one.abs_diff(2 * two) <= 1, "{one} {two}");
+    let machine = resolve(&[]).unwrap().memory_bytes;
+    assert_eq!(bytes(&[]), with_memory(machine).index_cache_bytes);
+    assert_eq!(
+        bytes(&["--machine-nodes=2"]),
+        with_memory(machine / 2).index_cache_bytes
+    );
     assert_eq!(bytes(&["--machine-nodes=2", "--index-cache-bytes=5MiB"]), 5 * MIB);
     assert!(resolve(&["--machine-nodes=0"]).is_err());
 }
@@ -185,7 +234,7 @@ fn nodes_of_one_machine_share_the_memory_for_the_index() {
 /// Regression: two values of the maximum size overflowed the cache, so the leader read them back from disk.
 #[test]
 fn the_log_cache_holds_the_writes_in_flight_unless_memory_is_scarce() {
-    let default = super::check::default_log_cache_bytes;
+    let default = super::memory_shares::default_log_cache_bytes;
     let config = resolve(&[]).unwrap();
     assert_eq!(config.log_cache_bytes, default(config.memory_bytes));
     assert!(default(2048 * MIB) > config.values_bytes_max + 2 * config.value_bytes_max);
