@@ -4,6 +4,7 @@ mod append_stream;
 mod attempts;
 mod commit_delay;
 mod control;
+mod lent_stream;
 mod own_calls;
 
 use std::future::Future;

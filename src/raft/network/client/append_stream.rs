@@ -8,10 +8,10 @@ use futures::{Stream, StreamExt, stream};
 use nezha_api::peer;
 use openraft::errors::RPCError;
 use openraft::raft::{AppendEntriesRequest, AppendResult};
-use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
+use super::lent_stream::{Lender, lend};
 use super::{PeerClient, append_to_peer};
 use crate::network::connections::{ConnectionClass, client_with_stream};
 use crate::network::inflights::Inflights;
@@ -55,14 +55,13 @@ impl PeerClient {
             matched: AtomicU64::new(u64::MAX),
             blocks_purge: AtomicBool::new(false),
         });
-        let outbound = self.append_requests(input, inflights.clone(), progress.clone());
-        let (guard, dropped) = oneshot::channel::<()>();
-        let inbound = self.open_append_stream(outbound.take_until(dropped)).await?;
+        let (requests, outbound) = lend(self.append_requests(input, inflights.clone(), progress.clone()));
+        let inbound = self.open_append_stream(outbound).await?;
         let responses = AppendResponses {
             client: self,
             inbound,
             inflights,
-            _requests_guard: guard,
+            _requests: requests,
             progress: progress.clone(),
             delays_purge_since: None,
         };
@@ -133,7 +132,7 @@ struct AppendResponses<'s> {
     inbound: Streaming<peer::AppendResponse>,
     inflights: Arc<Inflights>,
     /// Ends the requests when it is dropped. The connection would otherwise keep them open.
-    _requests_guard: oneshot::Sender<()>,
+    _requests: Lender<peer::AppendRequest>,
     progress: Arc<Progress>,
     delays_purge_since: Option<Instant>,
 }
