@@ -10,7 +10,7 @@ mod strays;
 use std::collections::HashMap;
 use std::error::Error;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey, S3ConditionalPut};
@@ -19,10 +19,10 @@ use object_store::client::{
 };
 use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::path::Path;
-use object_store::{ClientConfigKey, ClientOptions, HeaderValue, ObjectMeta, RetryConfig};
+use object_store::{ClientConfigKey, ClientOptions, HeaderValue, ObjectMeta};
 
 use retry::RetryingClient;
-pub(crate) use retry::SignAgain;
+pub(crate) use retry::{RETRY_TIME, SignAgain};
 use strays::WithoutStrays;
 
 /// The variable that chooses the checksum of uploads, or turns it off with `disabled`.
@@ -49,13 +49,7 @@ impl Bucket {
         variables: HashMap<String, String>,
         network: Arc<dyn HttpConnector>,
     ) -> Result<Bucket, Box<dyn Error>> {
-        // All that is left for the library to retry is an error in the body of a response with status 200. S3
-        // may send one after it has tried for minutes to complete an upload.
-        let retry = RetryConfig {
-            retry_timeout: Duration::MAX,
-            ..RetryConfig::default()
-        };
-        let builder = configure(variables).with_bucket_name(name).with_retry(retry);
+        let builder = configure(variables).with_bucket_name(name);
         let setting = |key| builder.get_config_value(&key).unwrap_or_default();
         if setting(AmazonS3ConfigKey::Endpoint).starts_with("http://")
             && ["", "false"].contains(&&*setting(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp)))
@@ -132,6 +126,7 @@ impl HttpConnector for Connector {
             inner: self.network.connect(&options.clone().with_timeout_disabled())?,
             timeout: self.timeout,
             has_worked: self.has_worked.clone(),
+            part_silence_ms: AtomicU64::new(0),
         });
         Ok(HttpClient::new(WithoutStrays(retrying)))
     }

@@ -91,29 +91,52 @@ impl Catalog {
 
     /// Lists a target, and reads the header of each single backup.
     ///
-    /// Errors: if it has no snapshot, the `Corruption` of such a header, or else `Invalid`.
+    /// Errors: if it has no snapshot, the error of such a header, or else `Invalid`.
     pub async fn read(target: &Target) -> Result<Catalog, BackupError> {
-        let file = target.as_file().await?;
+        let mut file = target.as_file().await?;
+        // In a bucket, an unrelated object may have the name of the folder.
+        if let Some(meta) = file.as_ref().filter(|_| target.is_bucket())
+            && !target.starts_like_backup(meta).await?
+            && target.has_files().await?
+        {
+            file = None;
+        }
         let is_folder = file.is_none();
         let (mut catalog, singles) = match file {
             Some(file) => (Catalog::new(target, Vec::new()), vec![file]),
             None => Catalog::list(target).await?,
         };
         let mut files = Vec::new();
+        let mut denied = None;
         for meta in singles {
-            if is_folder && !target.is_single_backup(&meta).await? {
-                continue;
-            }
-            match target
-                .read_header(&BackupFile::new(meta.clone(), Header::default()))
-                .await
-            {
+            let file = BackupFile::new(meta.clone(), Header::default());
+            let is_backup = if is_folder {
+                target.is_single_backup(&meta).await
+            } else {
+                Ok(true)
+            };
+            let header = match is_backup {
+                Ok(false) => continue,
+                Ok(true) => target.read_header(&file).await,
+                Err(error) => Err(error),
+            };
+            match header {
                 Err(BackupError::Corruption { file, offset, reason }) => catalog.bad_files.push(BadFile {
                     meta,
                     file,
                     offset,
                     reason,
                 }),
+                // For example, a lifecycle rule has moved it to an archive.
+                Err(error) if error.is_denied() => {
+                    catalog.bad_files.push(BadFile {
+                        meta,
+                        file: target.name_of(&file),
+                        offset: 0,
+                        reason: format!("it cannot be read: {error}"),
+                    });
+                    denied = Some(error);
+                }
                 Err(BackupError::EtcdSnapshot(_)) if is_folder => {}
                 header => files.push(BackupFile::new(meta, header?)),
             }
@@ -121,8 +144,8 @@ impl Catalog {
         catalog.add(files);
         if !catalog.files.iter().any(BackupFile::is_snapshot) {
             let reason = "no backup found. Next: check the path, or wait for the first snapshot";
-            let bad = catalog.bad_files.first();
-            return Err(bad.map_or(target.invalid(reason), |bad| bad.error("")));
+            let cause = denied.or(catalog.bad_files().next());
+            return Err(cause.unwrap_or(target.invalid(reason)));
         }
         Ok(catalog)
     }
@@ -166,7 +189,8 @@ impl Catalog {
         (rank, own.or_else(earlier), end.revision, end.index)
     }
 
-    /// Returns an error for each single backup that the catalog omits because its header is invalid.
+    /// Returns an error for each single backup that the catalog omits because its header is invalid or
+    /// unreadable.
     pub fn bad_files(&self) -> impl Iterator<Item = BackupError> {
         self.bad_files.iter().map(|bad| bad.error(""))
     }

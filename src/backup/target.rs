@@ -172,8 +172,13 @@ impl Target {
         Ok(match &self.local_path {
             _ if self.is_named_as_folder() => true,
             Some(path) => path.is_dir(),
-            None => self.store.list(Some(&self.root)).try_next().await?.is_some(),
+            None => self.has_files().await?,
         })
+    }
+
+    /// Whether any file lies below the target.
+    pub(crate) async fn has_files(&self) -> Result<bool, BackupError> {
+        Ok(self.store.list(Some(&self.root)).try_next().await?.is_some())
     }
 
     /// Deletes files, in their order.

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use nezha_vlog::fs::{OsFs, sync_parent};
@@ -11,8 +12,9 @@ use object_store::path::Path;
 use object_store::{Error, ObjectStore, ObjectStoreExt, PutMultipartOptions};
 use tempfile::TempPath;
 use tokio::io::AsyncWriteExt;
+use tokio::time::{sleep, timeout};
 
-use crate::bucket::SignAgain;
+use crate::bucket::{RETRY_TIME, SignAgain};
 use crate::error::BackupError;
 
 /// Number of concurrent requests for one file.
@@ -21,6 +23,8 @@ pub(crate) const REQUESTS_MAX: usize = 2;
 const PART_BYTES_MIN: u64 = 8 << 20;
 /// Target number of parts per upload. S3 allows 10,000; the margin covers an underestimated length.
 const PARTS_MAX: u64 = 4000;
+/// Pause between two looks for an object that S3 may still be completing.
+const READ_BACK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// What an upload does if its name is taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +61,20 @@ impl ReadBack {
         let tail = self.bytes - self.tail.len() as u64..self.bytes;
         let found = self.store.get_range(&self.location, tail).await;
         found.is_ok_and(|found| found == self.tail)
+    }
+
+    /// Whether the upload has succeeded in spite of `error`.
+    async fn disproves(&self, error: &BackupError) -> bool {
+        // S3 may already deny that an upload exists while it is still joining the parts.
+        if error.to_string().contains("NoSuchUpload") {
+            let appears = async {
+                while !self.matches().await {
+                    sleep(READ_BACK_INTERVAL).await;
+                }
+            };
+            return timeout(RETRY_TIME, appears).await.is_ok();
+        }
+        !error.is_unavailable() && self.matches().await
     }
 }
 
@@ -145,7 +163,7 @@ impl Upload {
             Err(error) => error.into(),
         };
         match self.read_back.take() {
-            Some(read_back) if !error.is_unavailable() && read_back.matches().await => Ok(()),
+            Some(read_back) if read_back.disproves(&error).await => Ok(()),
             _ => Err(error),
         }
     }

@@ -56,6 +56,8 @@ type Faults = Box<dyn Fn(Operation, usize) -> Option<Fault> + Send>;
 pub(super) struct State {
     /// By key, as it appears in XML.
     pub(super) objects: BTreeMap<String, Bytes>,
+    /// The keys that cannot be read.
+    pub(super) archived: BTreeSet<String>,
     pub(super) requests: Vec<(Operation, HeaderMap)>,
     /// The only multipart upload, by part number.
     parts: Option<BTreeMap<String, Bytes>>,
@@ -90,6 +92,10 @@ impl FakeS3 {
 
     /// Returns the folder `nezha`, with a client of its own that has these further `variables`.
     pub(super) fn target(&self, variables: &[(&str, &str)]) -> Target {
+        self.target_named("s3://bucket/nezha/", variables)
+    }
+
+    pub(super) fn target_named(&self, url: &str, variables: &[(&str, &str)]) -> Target {
         let required = [
             ("AWS_ENDPOINT", "https://127.0.0.1:1"),
             ("AWS_ACCESS_KEY_ID", "dummy"),
@@ -98,7 +104,7 @@ impl FakeS3 {
         let variables = required.iter().chain(variables);
         let variables = variables.map(|&(name, value)| (name.to_owned(), value.to_owned()));
         let bucket = Bucket::connect("bucket", variables.collect(), Arc::new(self.clone())).unwrap();
-        Target::in_bucket(bucket, "nezha".into(), "s3://bucket/nezha/")
+        Target::in_bucket(bucket, "nezha".into(), url)
     }
 }
 
@@ -187,7 +193,7 @@ impl State {
             request.headers.contains_key("if-none-match") && self.objects.contains_key(&request.key);
         match (request.operation, &mut self.parts) {
             (Operation::Head | Operation::Get, _) => return self.get(&request),
-            (Operation::List, _) => return self.list(&request.query["prefix"]),
+            (Operation::List, _) => return self.list(&request),
             (Operation::BulkDelete, _) => return error(400, "NotImplemented"),
             (Operation::Part | Operation::Complete | Operation::Abort, None) => {
                 return error(404, "NoSuchUpload");
@@ -211,6 +217,9 @@ impl State {
         let Some(object) = self.objects.get(&request.key) else {
             return error(404, "NoSuchKey");
         };
+        if self.archived.contains(&request.key) {
+            return error(403, "InvalidObjectState");
+        }
         let Some(range) = request.headers.get("range") else {
             return reply(200, object.clone());
         };
@@ -223,9 +232,12 @@ impl State {
         response
     }
 
-    fn list(&self, prefix: &str) -> HttpResponse {
+    fn list(&self, request: &Request) -> HttpResponse {
+        let prefix = &request.query["prefix"];
+        let has_folders = request.query.contains_key("delimiter");
         let rows = self.objects.iter().filter_map(|(key, object)| {
-            Some(match key.strip_prefix(prefix)?.split_once('/') {
+            let name = key.strip_prefix(prefix)?;
+            Some(match name.split_once('/').filter(|_| has_folders) {
                 Some((folder, _)) => {
                     format!("<CommonPrefixes><Prefix>{prefix}{folder}/</Prefix></CommonPrefixes>")
                 }

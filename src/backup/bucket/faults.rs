@@ -8,6 +8,7 @@ use nezha_api::v1::LogPosition;
 use tokio::time::{Instant, timeout};
 
 use super::fake::{FakeS3, Fault, Operation};
+use crate::upload::REQUESTS_MAX;
 use crate::{BackupError, Catalog, Header, IfExists, Item, RestorePoint, Target, TargetLock, chain_name};
 
 /// Lengths of data that need one put, and a multipart upload.
@@ -90,6 +91,25 @@ async fn a_response_that_is_always_late_gets_more_time() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_the_first_parts_are_sent_twice_through_a_proxy_that_buffers_them() {
+    let s3 = FakeS3::default();
+    s3.inject(|operation, _| (operation == Operation::Part).then_some(Fault::LateResponse(MINUTE * 3 / 4)));
+    save(&s3.target(&[]), 33 << 20).await.unwrap();
+    assert_eq!(s3.count(Operation::Part), 5 + REQUESTS_MAX);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upload_that_s3_is_still_completing_is_not_given_up() {
+    let s3 = FakeS3::default();
+    s3.inject(|operation, earlier| match (operation, earlier) {
+        (Operation::Complete, 0) => Some(Fault::LostResponse),
+        (Operation::Get, 0..20) => Some(Fault::Error(404, "NoSuchKey")),
+        _ => None,
+    });
+    assert_saves_and_restores(&s3.target(&[]), LARGE).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_upload_survives_expired_credentials_an_outage_and_a_failed_completion() {
     let s3 = FakeS3::default();
     s3.inject(|operation, earlier| match (operation, earlier) {
@@ -100,6 +120,15 @@ async fn an_upload_survives_expired_credentials_an_outage_and_a_failed_completio
     });
     assert_saves_and_restores(&s3.target(&[]), LARGE).await;
     assert_eq!(s3.count(Operation::Create), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_completion_is_repeated_for_minutes_after_an_error_with_status_200() {
+    let s3 = FakeS3::default();
+    s3.inject(|operation, earlier| {
+        (operation == Operation::Complete && earlier < 60).then_some(Fault::Error(200, "SlowDown"))
+    });
+    assert_saves_and_restores(&s3.target(&[]), LARGE).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -189,6 +218,33 @@ async fn unrelated_objects_block_nothing() {
     let target = s3.target(&[]);
     assert_saves_and_restores(&target, SMALL).await;
     assert_eq!(Catalog::read(&target).await.unwrap().files().len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_object_with_the_name_of_the_folder_blocks_no_restore() {
+    let s3 = FakeS3::default();
+    s3.state().objects.insert("nezha".to_owned(), "unrelated".into());
+    assert_saves_and_restores(&s3.target_named("s3://bucket/nezha", &[]), SMALL).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_archived_object_blocks_only_a_restore_that_may_need_it() {
+    let s3 = FakeS3::default();
+    let target = s3.target(&[]);
+    let key = "nezha/cold.nzb";
+    s3.state().objects.insert(key.to_owned(), "unrelated".into());
+    s3.state().archived.insert(key.to_owned());
+    assert!(Catalog::read(&target).await.unwrap_err().is_denied());
+    // The fake dates each object to 2026.
+    for (index, time_ms, is_restorable) in [(1, 1 << 40, false), (2, 1 << 41, true)] {
+        let mut header = header();
+        (header.end.index, header.end.time_ms) = (index, time_ms);
+        let name = format!("{index}.nzb");
+        let file = target.create(&name, &header, 0, IfExists::Fail).await.unwrap();
+        file.finish("hash".into()).await.unwrap();
+        let plan = Catalog::read(&target).await.unwrap().plan(RestorePoint::End);
+        assert_eq!(plan.is_ok(), is_restorable, "{plan:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -6,9 +6,10 @@
 //! - While the body is being sent, the kernel watches the connection: reqwest sets `TCP_USER_TIMEOUT`.
 //! - From then on, the response and each further piece of it must arrive within the timeout.
 //! - The timeout doubles each time it expires, because a socket or a proxy may still hold much of the body.
+//!   A part of an upload starts with twice the silence that the last part had, so that it is sent only once.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,14 +24,22 @@ use tokio::time::{Instant, sleep};
 use crate::error::with_causes;
 
 /// How long a request is retried. A signature is valid for 15 minutes, and credentials for at least five.
-const RETRY_TIME: Duration = Duration::from_mins(3);
+pub(crate) const RETRY_TIME: Duration = Duration::from_mins(3);
 /// The same for a target that has never worked, or has been given up. Its settings are probably wrong.
 const DOUBTFUL_RETRY_TIME: Duration = Duration::from_secs(20);
 /// Bounds on the pause between two attempts.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// The errors after which S3 asks for a retry, although their status blames the client.
-const TRANSIENT_CODES: [&str; 3] = ["RequestTimeout", "IncompleteBody", "OperationAborted"];
+/// The errors after which S3 asks for a retry, even if their status blames the client or is 200.
+const TRANSIENT_CODES: [&str; 7] = [
+    "ConditionalRequestConflict",
+    "IncompleteBody",
+    "InternalError",
+    "OperationAborted",
+    "RequestTimeout",
+    "ServiceUnavailable",
+    "SlowDown",
+];
 
 /// An HTTP client that retries. It returns only complete responses, so that no later step can hang.
 #[derive(Debug)]
@@ -41,6 +50,8 @@ pub(super) struct RetryingClient {
     pub(super) timeout: Duration,
     /// Whether S3 has served a request since the last one was given up. Shared by the clients of a bucket.
     pub(super) has_worked: Arc<AtomicBool>,
+    /// The time from the end of the last part of an upload to its response.
+    pub(super) part_silence_ms: AtomicU64,
 }
 
 /// Why an attempt has failed.
@@ -66,6 +77,10 @@ impl HttpService for RetryingClient {
             DOUBTFUL_RETRY_TIME
         };
         let mut timeout = self.timeout;
+        if is_part(&request) {
+            let last_silence = Duration::from_millis(self.part_silence_ms.load(Ordering::Relaxed));
+            timeout = timeout.max(2 * last_silence);
+        }
         let mut pause = PAUSE_MIN;
         let mut result = self.attempt(request.clone(), timeout).await;
         loop {
@@ -90,15 +105,24 @@ impl HttpService for RetryingClient {
 
 impl RetryingClient {
     async fn attempt(&self, request: HttpRequest, timeout: Duration) -> Result<HttpResponse, Failure> {
+        let is_part = is_part(&request);
+        // S3 sends the status 200 before it completes an upload, and then reports a failure in the body.
+        let may_fail_late = request.method() == "POST";
         let (request, mut unsent) = track_body(request).await?;
+        let mut sent_at = None;
         let silence = async {
             unsent.recv().await;
+            sent_at = Some(Instant::now());
             sleep(timeout).await;
         };
         let (head, body) = tokio::select! {
             response = self.inner.execute(request) => response?.into_parts(),
             () = silence => return Err(Failure::Silence(timeout)),
         };
+        if let Some(sent_at) = sent_at.filter(|_| is_part && head.status.is_success()) {
+            let silence_ms = sent_at.elapsed().as_millis() as u64;
+            self.part_silence_ms.store(silence_ms, Ordering::Relaxed);
+        }
         let mut pieces = body.bytes_stream();
         let mut body = Vec::new();
         while let Some(piece) = tokio::time::timeout(timeout, pieces.try_next())
@@ -107,7 +131,7 @@ impl RetryingClient {
         {
             body.extend_from_slice(&piece);
         }
-        if !head.status.is_success() {
+        if !head.status.is_success() || may_fail_late {
             let text = String::from_utf8_lossy(&body);
             if is_transient(head.status.as_u16(), &text) {
                 return Err(Failure::Response(format!("{} {}", head.status, text.trim())));
@@ -126,6 +150,12 @@ impl RetryingClient {
         // `object_store` does not retry this kind.
         HttpError::new_boxed(HttpErrorKind::Unknown, text.into())
     }
+}
+
+/// Whether `request` sends a part of a multipart upload.
+fn is_part(request: &HttpRequest) -> bool {
+    let query = request.uri().query();
+    query.is_some_and(|query| query.contains("partNumber="))
 }
 
 /// Whether an error response may turn into a success if the request is repeated.
