@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use nezha_jepsen::cluster::{Cluster, block_on};
 
-use super::{Target, put, terminate, wait_until};
+use super::{Target, put, terminate, wait_output, wait_until};
 
 #[derive(Default)]
 struct Bucket {
@@ -72,7 +72,7 @@ fn respond(bucket: &Mutex<Bucket>, mut stream: &TcpStream, held_back: &str) -> i
     reader.read_exact(&mut body)?;
     let line = head.first().ok_or(io::ErrorKind::UnexpectedEof)?;
     bucket.lock().unwrap().requests.push(line.clone());
-    if line.starts_with(held_back) {
+    if line.contains(held_back) {
         let delay = std::mem::take(&mut bucket.lock().unwrap().delay);
         std::thread::sleep(delay);
     }
@@ -84,7 +84,7 @@ fn respond(bucket: &Mutex<Bucket>, mut stream: &TcpStream, held_back: &str) -> i
     stream.write_all(&body)
 }
 
-/// Starts a bucket that holds back the first request with the method `held_back` for `delay`.
+/// Starts a bucket that holds back the first request whose line contains `held_back` for `delay`.
 fn start(cluster: &Cluster, held_back: &'static str, delay: Duration) -> (Target, Arc<Mutex<Bucket>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut target = Target::new(cluster, "");
@@ -136,6 +136,20 @@ fn a_member_keeps_the_snapshot_while_the_bucket_delays_it() {
     target.env.push(("AWS_TIMEOUT".to_owned(), "1m".to_owned()));
     let output = target.run("save", 0);
     assert!(!output.contains("starting again"), "{output}");
+}
+
+/// Regression: the log's loop gave up after 15 s without a leader, and dropped the upload.
+#[test]
+#[ignore = "slow"]
+fn a_snapshot_is_finished_while_the_cluster_has_no_leader() {
+    let mut cluster = Cluster::serving(3);
+    let (mut target, bucket) = start(&cluster, "/snapshot", Duration::from_secs(35));
+    target.env.push(("AWS_TIMEOUT".to_owned(), "1m".to_owned()));
+    let backup = target.start("run");
+    wait_until(&backup, || bucket.lock().unwrap().count("/snapshot") > 0);
+    cluster.nodes[1].kill();
+    cluster.nodes[2].kill();
+    wait_output(&backup, "saved a snapshot");
 }
 
 #[test]

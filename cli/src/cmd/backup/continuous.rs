@@ -312,8 +312,10 @@ impl Chain<'_> {
                     misses = if has_log { 0 } else { misses + 1 };
                     lost_at = None;
                 }
+                // A snapshot needs no leader, and fails by itself if its member is lost.
                 Err(error @ CliError::Client(_))
-                    if lost_at.get_or_insert_with(Instant::now).elapsed() > CONTACT_TIMEOUT =>
+                    if lost_at.get_or_insert_with(Instant::now).elapsed() > CONTACT_TIMEOUT
+                        && self.copying_snapshot.try_lock().is_ok() =>
                 {
                     return Err(error);
                 }
