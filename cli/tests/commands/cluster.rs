@@ -223,6 +223,20 @@ fn among_member_lists_without_a_version_one_with_a_leader_wins() {
 }
 
 #[test]
+fn a_member_without_a_leader_is_overruled_by_slow_members() {
+    let nodes = Fake::cluster(3);
+    for node in &nodes[..2] {
+        let mut state = node.state.lock();
+        state.members.pop();
+        state.delay = Duration::from_millis(500);
+    }
+    nodes[2].state.lock().members[0].leader = false;
+    let purge = nodes[2].endpoint.run(&["purge", "--cluster"]);
+    let called = [0, 1, 2].map(|at| purge.words().concat().contains(&nodes[at].endpoint));
+    assert_eq!(called, [true, true, false], "{purge:?}");
+}
+
+#[test]
 fn member_list() {
     let nodes = Fake::cluster(2);
     let list = nodes[0].run(&["member", "list"]);

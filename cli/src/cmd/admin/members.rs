@@ -131,14 +131,19 @@ fn newer<'a>(first: &'a KnownMembers, second: &'a KnownMembers) -> &'a KnownMemb
 }
 
 /// Returns the lists of the members that may know more than the `responders`, which may all lag or be cut
-/// off: of the leader in `list`, or without one of all its members. Waits only briefly, because their
-/// advertised addresses may lead nowhere.
+/// off: of the leader in `list`, or without one of all its members.
 async fn ask_better_informed(
     client: &Client,
     list: &KnownMembers,
     responders: &[(String, u64)],
 ) -> Vec<KnownMembers> {
     let leader_id = list.header.leader_id;
+    // A list from a member with a leader is recent, and the advertised addresses may lead nowhere.
+    let patience = if leader_id == 0 {
+        MEMBER_TIMEOUT
+    } else {
+        NEXT_ROUTE_DELAY
+    };
     let members = list.members.iter().filter(|member| {
         let has_responded = responders.iter().any(|(_, id)| *id == member.id);
         !has_responded && !member.is_unstarted() && (leader_id == 0 || leader_id == member.id)
@@ -146,7 +151,7 @@ async fn ask_better_informed(
     let calls = members.map(async |member| {
         let client = Addressee::new(&list.header, member).client(client);
         let call = client.known_members(&member.client_endpoint);
-        let other = timeout(NEXT_ROUTE_DELAY, call).await.ok()?.ok()?;
+        let other = timeout(patience, call).await.ok()?.ok()?;
         (other.header.cluster_id == list.header.cluster_id).then_some(other)
     });
     join_all(calls).await.into_iter().flatten().collect()

@@ -36,6 +36,8 @@ pub struct FakeState {
     pub failure: Option<Status>,
     /// Responds only to Status, MemberList, and the calls for write ids.
     pub hang: bool,
+    /// Delays every response.
+    pub delay: Duration,
     /// Responses of GcStatus, in order; the last one is repeated.
     pub gc: VecDeque<GcStatusResponse>,
     /// Keys and values, for Hash.
@@ -157,10 +159,11 @@ async fn serve(
     let method = call.uri().path().rsplit('/').next().unwrap().to_owned();
     state.lock().calls.push(method.clone());
     let is_scripted = !["Status", "MemberList", "Prepare", "Resolve"].contains(&method.as_str());
-    let (header, hang, failure) = {
+    let (header, hang, delay, failure) = {
         let state = state.lock();
-        (state.header(), state.hang, state.failure.clone())
+        (state.header(), state.hang, state.delay, state.failure.clone())
     };
+    tokio::time::sleep(delay).await;
     if is_scripted && hang {
         std::future::pending::<()>().await;
     }
