@@ -414,7 +414,7 @@ fn an_undelete_restores_each_part_as_it_was_when_it_was_deleted() {
     let line = format!("undelete --prefix k --revisions {first},{second} -w json");
     assert_eq!(
         run(&server, 13, &line).json(),
-        json!({ "restored": 4, "skipped": 0, "conflicts": 1, "transactions": 3 })
+        json!({ "restored": 4, "skipped": 0, "conflicts": 1, "transactions": 2 })
     );
     run(&server, 0, "scan").is(0, "k1\told\nk4\tnew\nk5\tnew\nk7\told\nk8\tnew\n");
     let line = format!("undelete --prefix k --revisions {}", others[1]);
