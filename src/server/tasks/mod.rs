@@ -2,6 +2,7 @@
 
 pub mod certificate_expiry;
 pub mod compactor;
+mod expiry_step;
 pub mod gc;
 mod index_compaction;
 mod leadership;

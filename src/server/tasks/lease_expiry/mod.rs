@@ -15,19 +15,18 @@
 //! - Leases do not expire during an import. Afterwards, the leader loads them all as it would after an
 //!   election.
 
+mod revocation;
 mod timer_table;
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use nezha_api::etcd::AlarmType;
 use nezha_api::log::request::Request as LogRequest;
-use nezha_api::log::{LeaseCheckpoint, LeaseRevoke, lease_checkpoint};
+use nezha_api::log::{LeaseCheckpoint, lease_checkpoint};
 use nezha_health::Check;
 use nezha_raft::{RaftHandle, RaftMonitor, RaftReader, RaftWriter, ReadError};
 use nezha_store::system::Lease;
-use nezha_store::txn::Refusal;
 use nezha_store::{StoreReader, command};
 use nezha_support::panics::Mutex;
 
@@ -36,7 +35,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::metrics::LEASES;
-use timer_table::{ExpiredLease, Timers, seconds_to_duration};
+use timer_table::{Timers, seconds_to_duration};
 
 #[cfg(feature = "testing")]
 mod planted_bugs;
@@ -50,8 +49,6 @@ pub const RENEWALS_MAX: usize = CHECKPOINT_LEASES_MAX;
 
 /// Interval at which the leader looks for expired leases.
 const INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum number of leases revoked per interval, so that the deletes do not delay other writes.
-const REVOKES_MAX: usize = 250;
 /// Interval at which the leader records the remaining time of leases with a longer TTL.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(300);
 /// Maximum number of leases in one checkpoint.
@@ -78,6 +75,8 @@ struct LessorState {
     /// Revision at which the last import had finished when the leases were loaded.
     import_revision: u64,
     timers: Timers,
+    /// Leases that have expired at this time may be revoked. `None` while no revocation runs.
+    revoking_until: Option<Instant>,
 }
 
 impl LessorState {
@@ -239,25 +238,6 @@ impl Lessor {
             Err(error) => tracing::error!(%error, "reading the leases failed, retrying"),
         }
         None
-    }
-
-    /// Proposes to revoke the leases that have expired. Does nothing while the alarm CORRUPT is active.
-    fn revoke_expired(self: &Arc<Self>, now: Instant) {
-        if self.store.system().alarms().has(AlarmType::Corrupt) {
-            return;
-        }
-        let expired = self.state.lock().timers.take_expired(now, REVOKES_MAX);
-        for ExpiredLease { id, grant_index } in expired {
-            let revoke = LogRequest::LeaseRevoke(LeaseRevoke { id, grant_index });
-            let lessor = self.clone();
-            tokio::spawn(async move {
-                let written = lessor.raft_writer.write(command::request(revoke)).await;
-                let is_over = written.is_ok_and(|result| !matches!(result, Err(Refusal::Alarm(_))));
-                lessor.state.lock().timers.revoked(id, grant_index, is_over);
-                lessor.changed.notify_waiters();
-                tracing::debug!(lease = format!("{id:x}"), is_over, "revoked an expired lease");
-            });
-        }
     }
 
     /// Records the remaining time of long leases, so that they end even if the leader often changes.
@@ -440,6 +420,7 @@ impl Drop for Renewal<'_> {
 
 #[cfg(test)]
 mod tests {
+    use super::timer_table::ExpiredLease;
     use super::*;
 
     /// Regression: the expiry of a lease that was granted right after an election was one election timeout
