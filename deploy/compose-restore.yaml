@@ -3,6 +3,7 @@
 x-restore: &restore
   KVD_RESTORE_FROM: ${NEZHA_BACKUP_URL:-/backup}
   KVD_RESTORE_AT:
+  KVD_RESTORE_POSTPONE_DEADLINES:
   KVD_RESTORE_REVISION:
 
 services:

@@ -94,13 +94,13 @@ async fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
         | Command::Purge(_) => true,
         Command::Member(command) => !matches!(command, admin::member::MemberCommand::List),
         Command::Leader(command) => !matches!(command, admin::leader::LeaderCommand::Show),
+        Command::Ttl(args) => args.writes(),
         Command::Lease(command) => command.writes(),
         Command::Gc(command) => command.writes(),
         Command::User(command) => command.writes(),
         Command::Role(command) => command.writes(),
         Command::Auth(command) => command.writes(),
         Command::Get(_)
-        | Command::Ttl(_)
         | Command::Local(_)
         | Command::History(_)
         | Command::Diff(_)
@@ -187,7 +187,7 @@ async fn run_command(
         Command::Lock(args) => return data::lock::run(context, args).await,
         Command::Put(args) => data::put::run(context, args).await,
         Command::Get(args) => data::get::run(context, args).await,
-        Command::Ttl(args) => data::lease::ttl::run(context, args).await,
+        Command::Ttl(args) => data::ttl::run(context, args).await,
         Command::Del(args) => data::del::run(context, args).await,
         Command::Scan(args) => data::scan::run(context, args).await,
         Command::Ls(args) => data::tree::ls(context, args).await,

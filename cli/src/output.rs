@@ -174,6 +174,8 @@ pub struct ValueJson {
     version: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     lease: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    deadline: Option<String>,
 }
 
 impl ValueJson {
@@ -195,6 +197,7 @@ impl ValueJson {
             mod_revision: metadata.mod_revision,
             version: metadata.version,
             lease: (metadata.lease != 0).then(|| lease_id(metadata.lease)),
+            deadline: deadline(&metadata),
         }
     }
 }
@@ -225,8 +228,13 @@ pub fn metadata(pair: &etcd::KeyValue) -> KeyMetadata {
         mod_revision: pair.mod_revision.cast_unsigned(),
         version: pair.version.cast_unsigned(),
         lease: pair.lease,
-        value_bytes: None,
+        ..KeyMetadata::default()
     }
+}
+
+/// Formats the deadline of a key, if it has one.
+pub fn deadline(metadata: &KeyMetadata) -> Option<String> {
+    (metadata.deadline_ms != 0).then(|| nezha_support::time::format_time(metadata.deadline_ms))
 }
 
 /// Formats a lease id as hexadecimal digits.

@@ -58,8 +58,15 @@ static BATCH_WRITE: Lists = Lists {
     items: &FLAT,
     fields: &Nesting(&[(1, &BATCH_OPERATION)]),
 };
-/// A check has the fields of a delete.
-static BATCH_OPERATION: Nesting = Nesting(&[(1, &PUT), (2, &DELETE), (3, &DELETE)]);
+/// A check and a change of deadlines nest like a delete.
+static BATCH_OPERATION: Nesting = Nesting(&[
+    (1, &PUT),
+    (2, &DELETE),
+    (3, &DELETE),
+    (4, &DELETE),
+    (5, &Nesting(&[(1, &FLAT)])),
+    (6, &FLAT),
+]);
 
 static FLAT: Nesting = Nesting(&[]);
 

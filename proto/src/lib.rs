@@ -81,6 +81,8 @@ pub const DELETED_KEYS_MAX: u64 = 1_000_000;
 /// Maximum sum of the lengths of these keys.
 #[doc(hidden)]
 pub const DELETED_KEY_BYTES_MAX: u64 = 128 << 20;
+/// The feature level from which keys can have deadlines.
+pub const DEADLINES_LEVEL: u32 = 8;
 /// Interval at which a leader logs its clock, in milliseconds. Below feature level 8, writes have no other
 /// time, so their times may be early by this much.
 #[doc(hidden)]

@@ -1,11 +1,14 @@
 //! Convenience methods on the generated messages, such as constructors for common etcd requests.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use crate::etcd::compare::{CompareTarget, TargetUnion};
 use crate::etcd::request_op::Request;
 use crate::etcd::{Compare, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, WatchCreateRequest};
-use crate::v1::{GcLevel, GcStatusResponse, Member};
+use crate::v1::batch_operation::Operation;
+use crate::v1::{BatchWriteRequest, GcLevel, GcStatusResponse, KeyRange, Member};
 
 impl GcLevel {
     /// Returns the bytes of the level's current values, without the history.
@@ -39,6 +42,37 @@ impl Member {
     /// Whether the member was added through the etcd API, and has not joined yet. It has no client address.
     pub fn is_unstarted(&self) -> bool {
         !self.voter && self.client_endpoint.is_empty()
+    }
+}
+
+impl KeyRange {
+    /// Returns the range of all keys that start with `prefix`, which must not be empty.
+    pub fn prefix(prefix: impl Into<Bytes>) -> KeyRange {
+        KeyRange {
+            prefix: prefix.into(),
+            ..KeyRange::default()
+        }
+    }
+
+    /// Returns a range such as `"a".."c"`. An empty bound is open, and `"\0"..""` selects all keys.
+    pub fn between(keys: Range<impl Into<Bytes>>) -> KeyRange {
+        KeyRange {
+            prefix: Bytes::new(),
+            start: keys.start.into(),
+            end: keys.end.into(),
+        }
+    }
+}
+
+impl BatchWriteRequest {
+    /// Whether the cluster must have [`DEADLINES_LEVEL`](crate::DEADLINES_LEVEL) for this batch.
+    pub fn needs_deadlines(&self) -> bool {
+        let mut operations = self.operations.iter().flat_map(|only| &only.operation);
+        operations.any(|operation| match operation {
+            Operation::Put(put) => put.expiry.is_some(),
+            Operation::Delete(_) | Operation::Check(_) => false,
+            Operation::SetDeadline(_) | Operation::Count(_) | Operation::DeleteRange(_) => true,
+        })
     }
 }
 

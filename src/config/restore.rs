@@ -31,6 +31,11 @@ pub struct RestoreOptions {
     #[arg(long, value_name = "BOOL", default_value = "false", help_heading = "Restore")]
     #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub restore_keep_revision: bool,
+    /// Postpone all deadlines by the age of the restored state, so that each key has the time left that it
+    /// had then. Otherwise the keys whose deadline has passed since expire at once
+    #[arg(long, value_name = "BOOL", default_value = "false", help_heading = "Restore")]
+    #[arg(action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub restore_postpone_deadlines: bool,
 }
 
 /// Refuses a relative time, which would move with each restart of an interrupted restore.
@@ -42,7 +47,12 @@ fn parse_fixed_time(text: &str) -> Result<u64, &'static str> {
 impl RestoreOptions {
     /// Returns a hash by which members compare these options, except the target; 0 without a restore.
     pub fn hash(&self) -> u32 {
-        let text = format!("{:?} {}", self.point(), self.restore_keep_revision);
+        let text = format!(
+            "{:?} {}{}",
+            self.point(),
+            self.restore_keep_revision,
+            self.postpone_text()
+        );
         self.restore_from
             .as_ref()
             .map_or(0, |_| crc32fast::hash(text.as_bytes()).max(1))
@@ -56,7 +66,19 @@ impl RestoreOptions {
             RestorePoint::Revision(revision) => format!("--restore-revision={revision}"),
             RestorePoint::Time(time_ms) => format!("--restore-at={}", format_time(time_ms)),
         };
-        format!("{state}, --restore-keep-revision={}", self.restore_keep_revision)
+        let postpone = self.postpone_text();
+        format!(
+            "{state}, --restore-keep-revision={}{postpone}",
+            self.restore_keep_revision
+        )
+    }
+
+    fn postpone_text(&self) -> &'static str {
+        if self.restore_postpone_deadlines {
+            ", --restore-postpone-deadlines"
+        } else {
+            ""
+        }
     }
 
     /// Returns all of these options as a command line; empty without a restore. Data directories record this
@@ -70,6 +92,7 @@ impl RestoreOptions {
             (self.restore_at).map(|time_ms| format!("--restore-at={}", format_time(time_ms))),
             (self.restore_revision).map(|revision| format!("--restore-revision={revision}")),
             (self.restore_keep_revision).then(|| "--restore-keep-revision".to_owned()),
+            (self.restore_postpone_deadlines).then(|| "--restore-postpone-deadlines".to_owned()),
         ];
         Vec::from_iter(options.into_iter().flatten()).join(" ")
     }
@@ -84,7 +107,10 @@ impl RestoreOptions {
 
     pub(super) fn check(&self, bootstrap: &Bootstrap) -> Result<(), ConfigError> {
         match &self.restore_from {
-            None if self.point() != RestorePoint::End || self.restore_keep_revision => {
+            None if self.point() != RestorePoint::End
+                || self.restore_keep_revision
+                || self.restore_postpone_deadlines =>
+            {
                 Err(ConfigError::Missing {
                     option: "restore-from",
                 })

@@ -3,6 +3,7 @@
 //! It then replaces the backup's membership with `--initial-cluster`. As the only member with a log, it wins
 //! the election, and the others receive the data from it as a snapshot.
 
+mod deadlines;
 mod time;
 
 use std::collections::BTreeMap;
@@ -72,6 +73,18 @@ pub fn restore(
         RestorePoint::Time(time_ms) => time_ms,
         RestorePoint::Revision(_) | RestorePoint::End => end.time_ms,
     };
+    let now_ms = store.store.executor().clock_ms();
+    if options.restore_postpone_deadlines {
+        let delay_ms = now_ms.saturating_sub(time_ms);
+        deadlines::postpone(&mut store, delay_ms)?;
+        tracing::info!(seconds = delay_ms / 1000, "postponed all deadlines");
+    } else if let keys @ 1.. = deadlines::count_due(&store, now_ms)? {
+        tracing::warn!(
+            keys,
+            "keys will expire at once, because their deadlines have passed; to keep them, restore again into \
+             empty directories with --restore-postpone-deadlines"
+        );
+    }
     let new_revision = store.force_new_cluster(id, voters, options.restore_keep_revision)?;
     tracing::info!(
         old_cluster = format!("{:016x}", end.cluster_id),

@@ -112,11 +112,23 @@ pub fn put(
     lease: i64,
     precondition: Option<u64>,
 ) -> Command {
-    let put = Operation::Put(Put {
+    let put = Put {
         lease,
         ..Put::default()
-    });
-    txn(author, single_key_txn(&key, put, precondition), &[(key, value)])
+    };
+    put_with(author, key, value, put, precondition)
+}
+
+/// Like [`put`], with all options of a put.
+pub fn put_with(
+    author: impl Into<Author>,
+    key: Bytes,
+    value: Bytes,
+    put: Put,
+    precondition: Option<u64>,
+) -> Command {
+    let only = single_key_txn(&key, Operation::Put(put), precondition);
+    txn(author, only, &[(key, value)])
 }
 
 /// Returns the command for a delete of one key. `precondition`: as in [`put`].
@@ -216,7 +228,7 @@ fn single_key_txn(key: &Bytes, write: Operation, precondition: Option<u64>) -> T
         });
         txn.compare = vec![log::Compare {
             compare,
-            values: None,
+            ..log::Compare::default()
         }];
         txn.failure = list(Some(Operation::Range(RangeRequest {
             key: key.clone(),

@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
 use parking_lot::Mutex;
+use rustix::time::{ClockId, clock_gettime};
 use thiserror::Error;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -193,6 +194,16 @@ impl Executor {
             .map_or_else(SystemTime::now, |simulated| simulated.wall_clock());
         let since_1970 = now.duration_since(SystemTime::UNIX_EPOCH);
         since_1970.map_or(0, |time| time.as_millis() as u64)
+    }
+
+    /// Returns how long this machine has been suspended since it booted. An `Instant` does not count that
+    /// time.
+    pub fn suspended(&self) -> Duration {
+        if self.is_simulated() {
+            return Duration::ZERO;
+        }
+        let [with_sleep, awake] = [ClockId::Boottime, ClockId::Monotonic].map(clock_gettime);
+        Duration::try_from(with_sleep - awake).unwrap_or_default()
     }
 
     /// Calls [`exit_process`]. In a simulation, returns and ends the node soon.

@@ -18,10 +18,11 @@ mod planted_bugs;
 /// The calls of both APIs, at the leader and at followers.
 mod api {
     mod alarms;
-    mod batches;
+    pub(crate) mod batches;
     mod calls;
     pub(crate) mod clocks;
     pub(crate) mod compression;
+    mod deadlines;
     mod etcd;
     pub(crate) mod followers;
     mod forwarding;

@@ -82,6 +82,10 @@ const NAMES: &[&str] = &[
     // Each member measures the time of all leases from their grant on, and uses it when it becomes the
     // leader. It then ignores the renewals by other leaders.
     "lease-local-clock",
+    // The leader sets and judges deadlines by its own wall clock.
+    "deadline-local-clock",
+    // A new leader does not expire the keys whose deadline passed before its term.
+    "expiry-skips-earlier-terms",
     // A progress notification has the revision of the store, even if the watch has unread events.
     "progress-overtakes-event",
     // A watch skips one revision when it has fallen behind and continues in the history.

@@ -203,6 +203,7 @@ pub(super) fn decode_outline(bytes: &[u8]) -> Result<IndexEntryMeta, Malformed> 
         original_len: value_len,
         stored_len: value_len,
         lease: 0,
+        deadline_ms: 0,
         segment: None,
     };
     fields.end()?;
@@ -226,6 +227,7 @@ pub(super) fn decode_row(bytes: &[u8]) -> Result<IndexEntry, Malformed> {
         version: fields.number()?,
         location: ValueLocation::Inline(Bytes::copy_from_slice(fields.rest)),
         lease: 0,
+        deadline_ms: 0,
         // Inline values have no record.
         log_index: 0,
     })
@@ -272,6 +274,7 @@ mod tests {
             mod_revision: 2,
             version: 3,
             lease: 0,
+            deadline_ms: 0,
             log_index: 0,
         };
         let meta = encode_outline(&entry.meta());

@@ -63,8 +63,8 @@ pub enum Command {
     /// Delete a key, a prefix or a range
     #[command(visible_alias = "delete")]
     Del(data::del::DelArgs),
-    /// Show how long until a key expires
-    Ttl(data::lease::ttl::TtlArgs),
+    /// Show or change how long until a key expires
+    Ttl(data::ttl::TtlArgs),
     /// List keys and values in key order
     Scan(data::scan::ScanArgs),
     /// List one level of the key hierarchy, like a directory

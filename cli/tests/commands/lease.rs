@@ -59,21 +59,6 @@ fn json_of_leases() {
 }
 
 #[test]
-fn a_put_with_a_ttl_grants_a_lease() {
-    let server = Kvd::start();
-    let put = ["put", "lock", "me", "--if-absent", "--ttl", "30s"];
-    let first = server.run(&put);
-    server.run(&put).is(1, "");
-    // Regression: a refused put left its lease.
-    server.run(&["put", "", "v", "--ttl", "1h"]).is(4, "");
-    // Only the lease of the first put remains.
-    let leases = server.run(&["lease", "list"]);
-    first.is(0, &format!("OK\nlease {}", leases.text()));
-    let lease = server.run(&["lease", "time-to-live", leases.text().trim_end()]);
-    assert!(lease.text().ends_with("of 30 s remain\n"), "{lease:?}");
-}
-
-#[test]
 fn absent_leases() {
     let server = Kvd::start();
     for args in [
@@ -114,7 +99,8 @@ fn ttl_of_a_key() {
     let server = Kvd::start();
     server.run(&["set", "k", "v"]).is(0, "OK\n");
     server.run(&["ttl", "k"]).is(0, "the key does not expire\n");
-    server.run(&["put", "k", "v", "--ttl", "1h"]);
+    server.run(&["put", "k", "v", "--lease", &grant(&server, "1h")]);
+    server.run(&["ttl", "k", "--set", "1h"]).is(4, "");
     assert!(
         server
             .run(&["ttl", "k"])

@@ -94,7 +94,24 @@ fn an_invalid_line_ends_the_load() {
         (r#"{"key":"k","#, "EOF while parsing a value at column 11"),
         (r#"{"key":"k","version":1}"#, "the row has no value"),
         (r#"{"key":"k","value_bytes":1}"#, "the row has no value"),
-        (r#"{"key":"k","value":"","ttl":60}"#, "unknown field `ttl`"),
+        (
+            r#"{"key":"k","value":"","expires":60}"#,
+            "unknown field `expires`",
+        ),
+        (r#"{"key":"k","value":"","ttl":0}"#, "invalid ttl"),
+        (r#"{"key":"k","value":"","ttl":true}"#, "invalid ttl"),
+        (
+            r#"{"key":"k","value":"","deadline":"tomorrow"}"#,
+            "invalid deadline",
+        ),
+        (
+            r#"{"key":"k","value":"","ttl":60,"lease":"7"}"#,
+            "the row has more than one of",
+        ),
+        (
+            r#"{"key":"k","value":"","deadline":1899999999}"#,
+            "invalid deadline",
+        ),
         (r#"{"key":"","value":""}"#, "the key is empty"),
         (
             r#"{"key":"k","value":"z","value_encoding":"hex"}"#,
@@ -147,14 +164,23 @@ fn a_refused_row_is_named() {
 #[test]
 fn rows_keep_their_leases_or_are_skipped() {
     let server = Kvd::start();
-    let put = |key| server.run(&["put", key, "v", "--ttl", "1h", "-w", "json"]).json()["lease"].take();
+    let put = |key| {
+        let lease = server.run(&["lease", "grant", "1h"]).text().trim().to_owned();
+        server
+            .run(&["put", key, "v", "--lease", &lease, "-w", "json"])
+            .json()["lease"]
+            .take()
+    };
     let kept = put("kept");
     let ended = put("ended");
     let dump = server.run(&["scan", "-w", "jsonl"]);
     server.run(&["lease", "revoke", ended.as_str().unwrap()]);
     server.run(&["del", "--all"]).prints("1\n");
     let output = load(&server, [dump.text().to_owned()]);
-    assert_eq!(output.json(), json!({ "written": 1, "bytes": 5, "skipped": 1 }));
+    assert_eq!(
+        output.json(),
+        json!({ "written": 1, "bytes": 5, "skipped": 1, "expired": 0 })
+    );
     assert!(output.stderr.starts_with("skipped 1 "), "{output:?}");
     assert_eq!(output.code, Some(4));
     assert_eq!(server.run(&["scan", "-w", "jsonl"]).json()["lease"], kept);
@@ -202,7 +228,7 @@ fn an_unknown_outcome_is_reported_and_not_repeated() {
     server.fail_with(errors::outcome_unknown("n1", "the leader has changed").into());
     let output = load(&server, [row("k", "v")]);
     reports(&output.is(5, "").stderr, "the leader has changed", 0, 1, 1);
-    assert_eq!(server.calls(&["Txn"]).len(), 1);
+    assert_eq!(server.calls(&["BatchWrite"]).len(), 1);
 }
 
 #[test]

@@ -16,5 +16,6 @@ mod login;
 mod support;
 mod terminal;
 mod tree;
+mod ttl;
 mod txn;
 mod undo;

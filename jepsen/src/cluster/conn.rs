@@ -105,6 +105,7 @@ impl Conn {
     ) -> Result<PutResponse, Status> {
         let request = self.request(PutRequest {
             lease: 0,
+            expiry: None,
             key: Bytes::copy_from_slice(key.as_ref()),
             value: value.into(),
             precondition: condition.map(|condition| Precondition {

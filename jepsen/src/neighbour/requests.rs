@@ -69,6 +69,9 @@ pub static REQUESTS: &[Request] = &[
         r#"{"operations":[{"put":{"key":"<neighbour/key>","value":"<200000>"}},
             {"delete":{"key":"<neighbour/absent>"}}]}"#),
     write("/nezha.v1.KvService/DeleteRange", "", r#"{"prefix":"<neighbour/absent>"}"#),
+    write("/nezha.v1.KvService/SetDeadline", "",
+        r#"{"range":{"prefix":"<neighbour/absent>"},"ttl_ms":1000}"#),
+    read("/nezha.v1.KvService/GetTime", "", EMPTY),
     read("/nezha.v1.OutcomeService/Prepare", "", EMPTY),
     // No leader has this term, so each call waits for its deadline.
     read("/nezha.v1.OutcomeService/Resolve", "waiter",

@@ -12,7 +12,7 @@
 //! |---|---|---|
 //! | Write or read many keys | [`Client::put_many`], [`Client::get_many`] | `bank.rs` |
 //! | Read a prefix | [`Client::scan_prefix`], [`Client::scan`] | `bank.rs`, `files.rs` |
-//! | Write a key that expires | [`Client::put_with_ttl`] | |
+//! | Write a key that expires | [`Client::put_with_ttl`], [`Client::set_expiry`] | |
 //! | Read or delete keys at one revision | [`Client::batch_get`], [`Client::delete_prefix`] | |
 //! | Change keys atomically | [`Client::batch_write`], [`Client::transaction`] | `bank.rs`, `files.rs` |
 //! | Follow changes | [`Client::watch`] | `discovery.rs` |
@@ -56,13 +56,14 @@ mod pool;
 mod responses;
 mod retry;
 mod rpc;
-mod shared_leases;
 mod write_ids;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 pub use api::batch::{BatchResult, WriteBatch};
 pub use api::cluster::{KnownMembers, MemberRef};
+pub use api::expiry::Expiry;
 pub use api::kv::{Condition, DeleteResult, GetResult, PutResult, VersionedValue};
 pub use api::lock::Lock;
 pub use api::scan::Scan;
@@ -74,7 +75,7 @@ pub use endpoint::strip_scheme;
 pub use error::{ClientError, EndpointFailure, FailureKind, ScanPosition};
 pub use login::Credentials;
 #[doc(no_inline)]
-pub use nezha_api::v1::Consistency;
+pub use nezha_api::v1::{Consistency, KeyRange};
 pub use nezha_api::{errors, etcd, prefix_range, v1};
 #[doc(hidden)]
 pub use nezha_transport::text;
@@ -84,7 +85,6 @@ pub use options::ClientOptions;
 use member_call::Addressee;
 use parking_lot::Mutex;
 use pool::Pool;
-use shared_leases::SharedLeases;
 use tokio::time::Instant;
 use write_ids::WriteIds;
 
@@ -102,7 +102,8 @@ struct Inner {
     pool: Pool,
     options: ClientOptions,
     write_ids: WriteIds,
-    shared_leases: SharedLeases,
+    /// Whether the cluster has been seen at the feature level of deadlines, which it never leaves.
+    has_deadlines: AtomicBool,
     /// When the member list was last requested.
     synced_at: Mutex<Option<Instant>>,
 }
@@ -132,7 +133,7 @@ impl Client {
                 pool,
                 options,
                 write_ids: WriteIds::new(),
-                shared_leases: SharedLeases::default(),
+                has_deadlines: AtomicBool::new(false),
                 synced_at: Mutex::default(),
             }),
             addressee: None,

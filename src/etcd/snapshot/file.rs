@@ -10,27 +10,34 @@ use nezha_etcd_snapshot::{Auth, Layout, Lease, Role, Sorter, User, Writer};
 use nezha_store::history::HistoryReader;
 use nezha_store::index::{IndexEntry, IndexView, ScanRange, decode_entry, put_entry};
 use nezha_store::system::auth::AuthState;
-use nezha_store::{StoreError, SuperVersion, ValueReader};
+use nezha_store::{StoreError, SuperVersion, ValueReader, system};
+
+use super::deadlines::DeadlineLeases;
 
 /// The index entries of a state, in the order of their revisions.
 pub(super) struct EtcdFile<'a> {
     view: &'a dyn IndexView,
     /// Each record has the length of a key as u32, the key, its index entry, and the CRC of these.
     sorter: Sorter,
+    deadlines: DeadlineLeases,
     /// Length of the longest value.
     pub value_bytes_max: usize,
 }
 
 impl<'a> EtcdFile<'a> {
     /// Sorts the index entries of `view`. Calls `before_run` each time before the file of `sorter` grows.
+    /// `now_ms` is the time by which deadlines are judged.
     pub fn sort(
         view: &'a dyn IndexView,
         mut sorter: Sorter,
+        now_ms: Option<u64>,
         before_run: impl Fn(&Sorter) -> io::Result<()>,
     ) -> io::Result<Self> {
         let mut value_bytes_max = 0;
         let mut result = Ok(());
-        let mut push = |key: Bytes, entry: IndexEntry| {
+        let mut deadlines = DeadlineLeases::new(now_ms);
+        let mut push = |key: Bytes, mut entry: IndexEntry| {
+            deadlines.convert(view, &key, &mut entry)?;
             if sorter.is_full() {
                 before_run(&sorter)?;
             }
@@ -49,6 +56,7 @@ impl<'a> EtcdFile<'a> {
         result.map(|()| Self {
             view,
             sorter,
+            deadlines,
             value_bytes_max,
         })
     }
@@ -62,7 +70,7 @@ impl<'a> EtcdFile<'a> {
             }
             rows.put(key, &entry, Bytes::new())
         })?;
-        rows.finish()
+        rows.finish(&self.deadlines)
     }
 
     /// Writes the file. The view must belong to `super_version`.
@@ -80,7 +88,7 @@ impl<'a> EtcdFile<'a> {
         })?;
         values.submit();
         rows.put_read_values(&mut values)?;
-        rows.finish().map(drop)
+        rows.finish(&self.deadlines).map(drop)
     }
 
     fn for_each(&mut self, mut visit: impl FnMut(Bytes, IndexEntry) -> io::Result<()>) -> io::Result<()> {
@@ -145,13 +153,24 @@ impl<'a> FilePass<'a> {
         Ok(())
     }
 
-    fn finish(mut self) -> io::Result<Layout> {
+    fn finish(mut self, deadlines: &DeadlineLeases) -> io::Result<Layout> {
         self.add_deletes()?;
         let mut result = Ok(());
-        let scanned = self.view.scan_leases(&mut |id, lease| {
-            keep_error(&mut result, self.writer.lease(Lease { id, ttl: lease.ttl }))
-        });
-        scanned.map_err(to_io_error).and(result)?;
+        let mut of_deadlines = deadlines.ascending().peekable();
+        // The file has the leases in the order of their unsigned ids.
+        let mut add = |lease: Lease| {
+            let is_earlier = |other: &Lease| other.id.cast_unsigned() < lease.id.cast_unsigned();
+            while let Some(earlier) = of_deadlines.next_if(is_earlier) {
+                self.writer.lease(earlier)?;
+            }
+            self.writer.lease(lease)
+        };
+        let mut visit = |id, lease: system::Lease| keep_error(&mut result, add(Lease { id, ttl: lease.ttl }));
+        self.view
+            .scan_leases(&mut visit)
+            .map_err(to_io_error)
+            .and(result)?;
+        of_deadlines.try_for_each(|lease| self.writer.lease(lease))?;
         let auth = convert_auth(AuthState::of_view(self.view).map_err(to_io_error)?);
         self.writer
             .finish(self.view.state().revision.cast_signed(), &auth)

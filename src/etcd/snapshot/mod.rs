@@ -3,6 +3,7 @@
 //! A member sorts keys for only one call at a time. After sorting, a call gives up that shared slot, so a
 //! slow client does not hold up the others.
 
+mod deadlines;
 mod file;
 
 use std::io;
@@ -18,7 +19,7 @@ use nezha_api::etcd::SnapshotResponse;
 use nezha_config::Config;
 use nezha_connection::memory::{Account, Limit, Permit, Purpose, grpc_body};
 use nezha_etcd_snapshot::{SCHEMA_VERSION, Sorter};
-use nezha_raft::{ChunkWriter, Timing, TransferLimits};
+use nezha_raft::{ChunkWriter, MajorityClock, Timing, TransferLimits};
 use nezha_server::gate::{CallContext, refusal_error};
 use nezha_server::{Handler, Handlers, Readiness, Responder, Services, WriteController};
 use nezha_store::txn::Refusal;
@@ -53,6 +54,7 @@ struct SnapshotService {
     readiness: Arc<Readiness>,
     store: Arc<StoreReader>,
     timing: Timing,
+    clock: Arc<MajorityClock>,
     limits: TransferLimits,
     write_controller: Arc<WriteController>,
     /// Held while a snapshot sorts its keys.
@@ -67,6 +69,7 @@ pub fn handlers(services: &Services, config: &Config) -> Vec<Handler> {
         readiness: node.readiness.clone(),
         store: node.store.reader().clone(),
         timing: config.timing(),
+        clock: node.raft.majority_clock().clone(),
         limits: node.raft.transfer_limits(),
         write_controller: services.write_controller.clone(),
         sorting: Arc::default(),
@@ -285,7 +288,8 @@ impl Export {
             self.service.check_sort_space(bytes).map_err(io::Error::other)
         };
         let sorter = Sorter::new(store.data().path().into(), RUN_BYTES);
-        let mut file = EtcdFile::sort(&*view, sorter, before_run)?;
+        let now_ms = self.service.clock.now().map(|now| now.earliest_ms);
+        let mut file = EtcdFile::sort(&*view, sorter, now_ms, before_run)?;
         let layout = file.measure(|| measured.is_closed())?;
         drop(sorting);
         let account = self.account.clone();

@@ -26,6 +26,7 @@ use parking_lot::Mutex;
 
 use super::log::reader::FirstCorruption;
 use super::log::writer::LogWriter;
+use super::majority_clock::MajorityClock;
 use super::snapshot::TransferLimits;
 use super::state_machine::Raft;
 use leadership::LeaderTransfer;
@@ -50,6 +51,7 @@ pub struct RaftHandle {
     leader_transfer: Arc<LeaderTransfer>,
     log_retention: Arc<LogRetention>,
     peer_queries: Arc<PeerQueries>,
+    majority_clock: Arc<MajorityClock>,
     raft: Raft,
     store: Arc<Store>,
     corruption: FirstCorruption,
@@ -91,6 +93,11 @@ impl RaftHandle {
     /// Returns the part that asks the other members for their state.
     pub fn peer_queries(&self) -> &Arc<PeerQueries> {
         &self.peer_queries
+    }
+
+    /// Returns the time by which deadlines are set and judged.
+    pub fn majority_clock(&self) -> &Arc<MajorityClock> {
+        &self.majority_clock
     }
 
     /// Returns the rate limits for one backup.

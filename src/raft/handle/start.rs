@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::future::BoxFuture;
-use nezha_store::{FatalCause, Store, StoreReader};
+use nezha_store::{Executor, FatalCause, Store, StoreReader};
 use nezha_transport::Dialer;
 use nezha_vlog::Writer;
 use openraft::ConfigError;
@@ -31,6 +31,7 @@ use crate::log::reader::FirstCorruption;
 use crate::log::storage::LogStore;
 use crate::log::sync_monitor::SyncMonitor;
 use crate::log::writer::LogWriter;
+use crate::majority_clock::MajorityClock;
 use crate::network::dead_leader::LeaderProbe;
 use crate::network::local_state::LocalState;
 use crate::network::read_index::ReadIndex;
@@ -96,7 +97,7 @@ impl RaftHandle {
             contact.attach(raft.metrics());
 
             spawn_election_timer(settings, &raft, &network, &contact, store.reader());
-            tokio::spawn(network.link_monitor(raft.clone()).run());
+            let majority_clock = spawn_link_monitor(&raft, &network, store.executor());
             let reader = store.reader();
             let reads = ReadIndex::spawn(raft.clone(), reader.clone(), network.clone(), contact.clone());
             let snapshot_receiver = SnapshotReceiver::new(store.clone(), Arc::new(raft.clone()), timeouts);
@@ -149,6 +150,7 @@ impl RaftHandle {
                 membership: Arc::new(RaftMembership::new(&monitor, floor)),
                 leader_transfer: Arc::new(LeaderTransfer::new(&monitor)),
                 log_retention,
+                majority_clock,
                 peer_queries: Arc::new(PeerQueries::new(&monitor, store.disk_usage().clone())),
                 monitor,
                 raft,
@@ -218,6 +220,17 @@ fn new_local_state(
         health_monitor: HealthMonitor::default(),
         incoming_snapshot,
     })
+}
+
+/// Starts the probes of the links, and returns the clock that follows their responses.
+fn spawn_link_monitor(raft: &Raft, network: &NetworkFactory, executor: &Executor) -> Arc<MajorityClock> {
+    let clock = Arc::new(MajorityClock::new(
+        *raft.node_id(),
+        executor.clone(),
+        network.timing,
+    ));
+    tokio::spawn(network.link_monitor(raft.clone(), clock.clone()).run());
+    clock
 }
 
 fn spawn_leader_probe(raft: &Raft, network: &NetworkFactory, local: &Arc<LocalState>) -> LeaderProbe {

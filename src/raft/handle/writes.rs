@@ -138,6 +138,11 @@ impl RaftWriter {
         self.floor.is_reached()
     }
 
+    /// Returns the feature level that this member has applied. Takes no lock.
+    pub fn feature_level(&self) -> u32 {
+        self.recent_writes.feature_level()
+    }
+
     /// Returns a committed log index, which precedes all writes that are sent from now on.
     /// [`RaftWriter::resolve`] needs it.
     pub fn after_index(&self) -> u64 {

@@ -130,12 +130,17 @@ impl OfflineStore {
 
     /// Deletes `keys`, with one entry for each.
     pub fn delete(&mut self, keys: &[Bytes]) -> Result<(), StoreError> {
+        self.write(keys.iter().map(|key| command::delete(Caller::MEMBER, key, None)))
+    }
+
+    /// Appends and applies commands in the term of the last entry. Does nothing if there never was one.
+    pub fn write(&mut self, commands: impl IntoIterator<Item = Command>) -> Result<(), StoreError> {
         let Some(last) = self.store.log().last_log_id() else {
             return Ok(());
         };
-        let entries = (last.index + 1..).zip(keys).map(|(index, key)| Entry {
+        let entries = (last.index + 1..).zip(commands).map(|(index, command)| Entry {
             log_id: LogId { index, ..last },
-            payload: Payload::Command(command::delete(Caller::MEMBER, key, None).seal(index)),
+            payload: Payload::Command(command.seal(index)),
         });
         self.replay(entries.collect(), u64::MAX)
     }

@@ -36,6 +36,7 @@ use super::links::{LinkMonitor, Links};
 use super::read_calls::ReadCalls;
 use crate::leadership::contact::LeaderContact;
 use crate::log::purge_relay::PurgeRelay;
+use crate::majority_clock::MajorityClock;
 use crate::metrics::{PEER_ROUND_TRIP_SECONDS, PEER_SEND_FAILURES};
 use crate::settings::RaftSettings;
 use crate::snapshot::{Snapshot, SnapshotData, SnapshotSender, SnapshotTransport, TransferLimits};
@@ -87,7 +88,7 @@ impl NetworkFactory {
     }
 
     /// Returns the monitor that updates [`NetworkFactory::links`].
-    pub(crate) fn link_monitor(&self, raft: Raft) -> LinkMonitor {
+    pub(crate) fn link_monitor(&self, raft: Raft, clock: Arc<MajorityClock>) -> LinkMonitor {
         LinkMonitor {
             raft,
             timing: self.timing,
@@ -96,6 +97,7 @@ impl NetworkFactory {
             read_calls: self.read_calls.clone(),
             contact: self.contact.clone(),
             links: self.links.clone(),
+            clock,
         }
     }
 

@@ -89,6 +89,7 @@ impl LocalState {
             },
             snapshot_space_bytes: is_stranded.then_some(space.snapshot_space_bytes),
             is_discarded,
+            clock_ms: self.store.executor().clock_ms(),
             sync_cost_us: Some(disk.sync_cost.map_or(0, |cost| cost.as_micros().max(1) as u64)),
             transfer_delay_ms: backoff.delay.as_millis() as u64,
             transfer_elapsed_ms: backoff.elapsed.as_millis() as u64,

@@ -226,6 +226,7 @@ impl HandlerParts<'_> {
         let store = store.reader();
         Arc::new(handler!(KvHandler {
             responder, readiness, store, proposer, readers, token_keys;
+            clock: self.node.raft.majority_clock().clone(),
             index_lookups: IndexLookups::spawn(store.clone()),
             value_bytes_max: config.value_bytes_max,
             scan_lifetime: config.scan_lifetime,

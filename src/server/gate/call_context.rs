@@ -102,6 +102,8 @@ pub struct CallContext {
     pub(crate) copies: Option<Permit>,
     /// Slot of a transaction for which apply reads key ranges; held like `permit`.
     pub(crate) range_write: Option<Arc<Slot>>,
+    /// Disk space for the index entries whose deadlines a range changes, which its command does not show.
+    pub(crate) range_index_bytes: u64,
     /// The call delays other writes of some keys, and so is not delayed itself.
     pub(crate) holds_keys: bool,
     /// The id of a write, from its caller or from the gate.
@@ -157,6 +159,7 @@ impl CallContext {
             permit: None,
             copies: None,
             range_write: None,
+            range_index_bytes: 0,
             holds_keys: false,
             write_id: write_id_of(metadata, origin),
             account,
@@ -208,6 +211,7 @@ impl CallContext {
             permit,
             copies: None,
             range_write: None,
+            range_index_bytes: 0,
             holds_keys: false,
             write_id: None,
             account: self.account.clone(),

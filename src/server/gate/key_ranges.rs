@@ -1,14 +1,52 @@
-//! Computes the key ranges that scans, watches and locks cover. Permission checks and handlers share these
-//! functions, so they cannot disagree.
+//! Computes the key ranges that scans, batches, watches and locks cover. Permission checks and handlers share
+//! these functions, so they cannot disagree.
 
 use std::ops::Bound;
 
 use bytes::Bytes;
 use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::WatchCreateRequest;
-use nezha_api::v1::{ListChildrenRequest, ScanRequest};
+use nezha_api::v1::{KeyRange, ListChildrenRequest, ScanRequest, SetDeadlineRequest, set_deadline_request};
 use nezha_store::KEY_BYTES_MAX;
 use nezha_store::index::ScanRange;
+
+/// In etcd's ranges, one zero byte is the first possible key, and as an end it sets no bound.
+pub const UNBOUNDED: Bytes = Bytes::from_static(b"\0");
+
+/// Returns `key` and `range_end` of a range that a write selects. Errors: it is invalid, or has no bounds.
+pub fn etcd_range(range: &KeyRange) -> Result<(Bytes, Bytes), CallError> {
+    if *range == KeyRange::default() {
+        let text = "is empty, and so are start and end; to select ALL keys, set start to one zero byte";
+        return Err(errors::invalid_range("prefix", text));
+    }
+    if range.end == UNBOUNDED {
+        // The transaction would read this end as no bound at all.
+        return Err(errors::invalid_range(
+            "end",
+            "is the first possible key, so the range is empty",
+        ));
+    }
+    let range = scan_range(&ScanRequest {
+        prefix: range.prefix.clone(),
+        start: range.start.clone(),
+        end: range.end.clone(),
+        ..ScanRequest::default()
+    })?;
+    let bounds = [range.start, range.end].map(|bound| match bound {
+        Bound::Included(key) | Bound::Excluded(key) => key,
+        Bound::Unbounded => UNBOUNDED,
+    });
+    Ok(bounds.into())
+}
+
+/// Returns `key` and `range_end` of a change of deadlines.
+pub fn deadline_range(request: &SetDeadlineRequest) -> Result<(Bytes, Bytes), CallError> {
+    match &request.keys {
+        Some(set_deadline_request::Keys::Key(key)) => Ok((key.clone(), Bytes::new())),
+        Some(set_deadline_request::Keys::Range(range)) => etcd_range(range),
+        None => Err(errors::invalid_request("keys", "is not set; set key or range")),
+    }
+}
 
 /// Returns `key` and `range_end` of a watch. Copies them, so that they do not keep the request in memory.
 pub fn watch_range(request: &WatchCreateRequest) -> (Bytes, Bytes) {

@@ -2,6 +2,7 @@
 //! etcd-only services are listed in `src/etcd/methods.rs`.
 
 use nezha_api::etcd::request_op::Request as TxnOperation;
+use nezha_api::v1::batch_operation::Operation as BatchOperation;
 use nezha_api::{etcd, peer, v1};
 use nezha_store::system::auth::RequiredPermission;
 
@@ -13,6 +14,10 @@ use Access::{Always, LeaderRead, LeaderWrite, Local, Watch};
 /// Prefix of the messages of Raft. The peer port passes them to `raft/network/server.rs`, which checks each
 /// sender.
 pub const RAFT_SERVICE: &str = "/nezha.peer.v1.PeerService/";
+
+/// Maximum length of each list in a transaction or a batch on the write stream. It bounds the decoding time,
+/// and keeps a response without keys below 4 KiB.
+const SHARED_OPERATIONS_MAX: usize = 128;
 
 /// Defines a [`Method`] for each row of a table, and the list `ROWS` of their [`MethodRules`].
 #[macro_export]
@@ -49,11 +54,9 @@ methods! {
     //     ports, size limit, permissions, where it runs, whether it is forwarded on the shared stream
     //     whether it changes its member, is_status, => its response, if it may have a write id;
     PUT(v1::PutRequest): ["/nezha.v1.KvService/Put"],
-        Both, Value, |put| RequiredPermission::put(&put.key, put.lease, put.precondition.is_some()),
-        |_| LeaderWrite, shared if |_| true => Put;
+        Both, Value, put, |_| LeaderWrite, shared if |_| true => Put;
     DELETE(v1::DeleteRequest): ["/nezha.v1.KvService/Delete"],
-        Both, Value, |delete| write_key(&delete.key, delete.precondition.is_some()),
-        |_| LeaderWrite, shared if |_| true => Delete;
+        Both, Value, delete, |_| LeaderWrite, shared if |_| true => Delete;
     GET(v1::GetRequest): ["/nezha.v1.KvService/Get"],
         Relayed, Small, |get| read_key(&get.key), |_| Local;
     SCAN(v1::ScanRequest): ["/nezha.v1.KvService/Scan"],
@@ -62,9 +65,14 @@ methods! {
         Client, Small, children, |_| Local;
     BATCH_GET(v1::BatchGetRequest): ["/nezha.v1.KvService/BatchGet"],
         Client, Txn, |batch| batch.keys.iter().flat_map(read_key).collect(), |_| Local;
-    // These two are translated, and then pass the gate as TXN.
     BATCH_WRITE(v1::BatchWriteRequest): ["/nezha.v1.KvService/BatchWrite"],
-        Client, Txn, any_user, |_| Local => BatchWrite;
+        Both, Txn, batch, batch_access, shared if |batch| batch.operations.len() <= SHARED_OPERATIONS_MAX
+        => BatchWrite;
+    SET_DEADLINE(v1::SetDeadlineRequest): ["/nezha.v1.KvService/SetDeadline"],
+        Both, Small, set_deadline, |_| LeaderWrite, shared if |_| true => SetDeadline;
+    GET_TIME(v1::GetTimeRequest): ["/nezha.v1.KvService/GetTime"],
+        Client, Small, any_user, |_| Local;
+    // It is translated, and then passes the gate as TXN.
     KV_DELETE_RANGE(v1::DeleteRangeRequest): ["/nezha.v1.KvService/DeleteRange"],
         Client, Small, any_user, |_| Local => KvDeleteRange;
     // Each operation passes the gate as PUT, DELETE or GET.
@@ -263,11 +271,23 @@ fn txn_access(txn: &etcd::TxnRequest) -> Access {
     }
 }
 
+/// Like [`txn_access`].
+fn batch_access(batch: &v1::BatchWriteRequest) -> Access {
+    let only_reads = |only: &v1::BatchOperation| {
+        matches!(
+            only.operation,
+            Some(BatchOperation::Check(_) | BatchOperation::Count(_))
+        )
+    };
+    if batch.operations.iter().all(only_reads) {
+        Local
+    } else {
+        LeaderWrite
+    }
+}
+
 /// Whether each branch only reads single keys, or returns no keys. The writes of Kubernetes have this form.
 fn txn_shares_stream(txn: &etcd::TxnRequest) -> bool {
-    /// Maximum length of each list in a transaction on the write stream. It bounds the decoding time, and
-    /// keeps a response without keys below 4 KiB.
-    const OPERATIONS_MAX: usize = 128;
     let only_writes = |operation: &etcd::RequestOp| match &operation.request {
         Some(TxnOperation::RequestPut(put)) => !put.prev_kv,
         Some(TxnOperation::RequestDeleteRange(delete)) => !delete.prev_kv,
@@ -277,9 +297,10 @@ fn txn_shares_stream(txn: &etcd::TxnRequest) -> bool {
         Some(TxnOperation::RequestRange(range)) => range.range_end.is_empty(),
         _ => false,
     };
-    txn.compare.len() <= OPERATIONS_MAX
+    txn.compare.len() <= SHARED_OPERATIONS_MAX
         && [&txn.success, &txn.failure].iter().all(|branch| {
-            branch.len() <= OPERATIONS_MAX && (branch.iter().all(is_get) || branch.iter().all(only_writes))
+            branch.len() <= SHARED_OPERATIONS_MAX
+                && (branch.iter().all(is_get) || branch.iter().all(only_writes))
         })
 }
 
@@ -322,6 +343,8 @@ pub enum ResponseKind {
     Delete,
     /// Of `KvService.BatchWrite`.
     BatchWrite,
+    /// Of `KvService.SetDeadline`.
+    SetDeadline,
     /// Of `KvService.DeleteRange`.
     KvDeleteRange,
     /// Of etcd's `KV.Put`.

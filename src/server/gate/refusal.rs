@@ -25,6 +25,11 @@ pub fn refusal_error(refusal: Refusal) -> CallError {
             Reason::LimitExceeded,
             "the lease has too many keys: limit 1,000,000 keys or 128 MiB; use another lease",
         ),
+        Refusal::HasLease => (
+            Reason::InvalidState,
+            "a key has a lease, which decides when it expires; renew the lease, or put the key again with a \
+             TTL",
+        ),
         Refusal::KeyNotFound => (
             Reason::KeyNotFound,
             "key not found: `ignore_value` and `ignore_lease` need an existing key",

@@ -37,7 +37,7 @@ pub fn gather() -> Vec<MetricFamily> {
     ] {
         LazyLock::force(counter);
     }
-    for gauge in [&PROPOSALS_PENDING, &WATCHES, &LEASES] {
+    for gauge in [&PROPOSALS_PENDING, &WATCHES, &LEASES, &EXPIRY_BACKLOG_SECONDS] {
         LazyLock::force(gauge);
     }
     LazyLock::force(&LOG_SYNC_SECONDS);
@@ -84,6 +84,13 @@ metric! {
 metric! {
     /// Number of leases in the cluster. Only the leader counts them.
     LEASES: IntGauge = register_int_gauge!("nezha_leases", "Number of leases. 0 on followers.")
+}
+metric! {
+    /// How far expiry lags behind the deadlines. Only the leader knows it.
+    EXPIRY_BACKLOG_SECONDS: IntGauge = register_int_gauge!(
+        "nezha_expiry_backlog_seconds",
+        "Time since the deadline of the oldest key that has yet to expire. 0 on followers."
+    )
 }
 metric! {
     /// Calls whose headers have arrived, by method.

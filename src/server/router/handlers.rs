@@ -7,7 +7,7 @@ use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::{CompactionRequest, CompactionResponse, RequestOp, TxnRequest, TxnResponse};
 use nezha_api::v1::{
     BatchGetRequest, BatchWriteRequest, BatchWriteResponse, DeleteRangeRequest, DeleteRangeResponse,
-    ImportRequest, ImportResponse, ResponseHeader,
+    ImportRequest, ImportResponse, ResponseHeader, SetDeadlineRequest, SetDeadlineResponse,
 };
 use nezha_connection::memory::{Admitted, Purpose, Reply};
 use tonic::body::Body;
@@ -54,8 +54,8 @@ fn add_unary_methods(all: &mut Handlers<Services>) {
         )*};
     }
     unary! {
-        PUT => kv.put,
         DELETE => kv.delete,
+        GET_TIME => kv.get_time,
         LIST_CHILDREN => kv.list_children,
         ETCD_PUT => txn.put,
         DELETE_RANGE => txn.delete_range,
@@ -114,6 +114,9 @@ fn add_unary_methods(all: &mut Handlers<Services>) {
 
 /// Adds the key-value methods that do not fit the table of [`add_unary_methods`].
 fn add_kv_methods(all: &mut Handlers<Services>) {
+    all.self_admitting(&methods::PUT, |services, request, call| async move {
+        services.kv.serve_put(&services.gate, request, call).await
+    });
     all.unary(&methods::PREPARE, |services, request, call| async move {
         services.kv.prepare(&services.gate.outcomes, request, call).await
     });
@@ -172,6 +175,7 @@ fn add_batch_methods(all: &mut Handlers<Services>) {
         })
     });
     all.self_admitting(&methods::BATCH_WRITE, batch_write);
+    all.self_admitting(&methods::SET_DEADLINE, set_deadline);
     all.self_admitting(&methods::KV_DELETE_RANGE, delete_range);
 }
 
@@ -247,16 +251,32 @@ async fn txn(
 async fn batch_write(
     services: Arc<Services>,
     request: BatchWriteRequest,
-    mut call: CallContext,
-) -> Result<BatchWriteResponse, CallError> {
+    call: CallContext,
+) -> Reply<BatchWriteResponse> {
+    let Services { gate, kv, txn, .. } = &*services;
     let decoded_lists = admit_list_bytes(size_of_val(&*request.operations), &call)?;
-    services
-        .gate
-        .admit(methods::BATCH_WRITE.with(&request), &mut call)
-        .await?;
-    let txn = services.txn.batch_write_txn(request)?;
-    drop(decoded_lists);
-    run_translated(&services, txn, call, batch::batch_write_response).await
+    if request.needs_deadlines() {
+        kv.require_deadlines(&call).await?;
+    } else if !kv.has_deadlines() {
+        // During a rolling upgrade, the leader may accept a batch only as a transaction.
+        let translated = txn.translate_batch(request)?.txn;
+        drop(decoded_lists);
+        let response = run_translated(&services, translated, call, batch::batch_write_response).await?;
+        return Ok(Admitted(response, None));
+    }
+    let handler = |request, call| txn.batch_write(request, call);
+    gate.serve(&methods::BATCH_WRITE, request, call, handler).await
+}
+
+async fn set_deadline(
+    services: Arc<Services>,
+    request: SetDeadlineRequest,
+    call: CallContext,
+) -> Reply<SetDeadlineResponse> {
+    let Services { gate, kv, txn, .. } = &*services;
+    kv.require_deadlines(&call).await?;
+    let handler = |request, call| txn.set_deadline(request, call);
+    gate.serve(&methods::SET_DEADLINE, request, call, handler).await
 }
 
 async fn delete_range(

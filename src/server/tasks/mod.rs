@@ -5,6 +5,7 @@ pub mod compactor;
 mod expiry_step;
 pub mod gc;
 mod index_compaction;
+mod key_expiry;
 mod leadership;
 pub(crate) mod lease_expiry;
 mod membership_hooks;
@@ -23,6 +24,7 @@ use crate::node_state::NodeState;
 use certificate_expiry::Certificates;
 use compactor::Compactor;
 use gc::GcWorker;
+use key_expiry::KeyExpiry;
 use leadership::Leadership;
 use lease_expiry::Lessor;
 use replica_check::ReplicaCheck;
@@ -93,6 +95,7 @@ impl Tasks {
         spawn(self.gc.clone().monitor_followers());
         spawn(self.certificates.clone().run());
         spawn(self.lessor.clone().run());
+        spawn(KeyExpiry::new(raft, store.clone(), writes.clone()).run());
         spawn(self.compactor.clone().run());
         spawn(upgrade::run(
             raft.monitor().clone(),

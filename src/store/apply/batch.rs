@@ -12,7 +12,7 @@ use crate::history::{HistoryWriter, PastChange};
 use crate::index::{
     AppliedState, Index, IndexEntry, IndexEntryMeta, IndexError, PackedList, ScanRange, WriteSet,
 };
-use crate::system::SystemBatch;
+use crate::system::{SystemBatch, deadline};
 
 /// The keys and rows that a batch reads or writes.
 pub(super) struct Batch<'a> {
@@ -46,6 +46,8 @@ pub(super) struct KeySlot {
     /// The complete index entry. Valid only if the key was changed, or if the batch lists changes.
     pub(super) entry: Option<IndexEntry>,
     pub(super) is_changed: bool,
+    /// The deadline at which the expiry queue has the key, until the batch is committed; 0: none.
+    queued_ms: u64,
 }
 
 impl<'a> Batch<'a> {
@@ -77,7 +79,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Reads keys from the index into the batch.
-    fn read(&mut self, keys: &[Bytes]) -> Result<(), IndexError> {
+    pub(super) fn read(&mut self, keys: &[Bytes]) -> Result<(), IndexError> {
         self.slots.reserve(keys.len());
         self.slot_of.reserve(keys.len());
         if self.changes.is_some() {
@@ -100,6 +102,7 @@ impl<'a> Batch<'a> {
                 meta,
                 entry: entry.filter(|_| self.changes.is_some()),
                 is_changed: false,
+                queued_ms: meta.map_or(0, |meta| meta.deadline_ms),
             });
             self.slots.len() - 1
         });
@@ -175,6 +178,10 @@ impl<'a> Batch<'a> {
 
     pub(super) fn into_write_set(mut self) -> WriteSet {
         let history = self.take_history_writes();
+        for slot in self.slots.iter().filter(|slot| slot.is_changed) {
+            let deadline_ms = slot.meta.map_or(0, |meta| meta.deadline_ms);
+            deadline::requeue(&mut self.system, &slot.key, [slot.queued_ms, deadline_ms]);
+        }
         let changed = self.slots.into_iter().filter(|slot| slot.is_changed);
         let mut entries = self.bulk_deletes.writes;
         entries.extend(changed.map(|slot| (slot.key, slot.entry)));

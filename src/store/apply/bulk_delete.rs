@@ -9,17 +9,18 @@ use bytes::Bytes;
 use super::batch::Batch;
 use super::change::account;
 use crate::index::{IndexEntry, IndexError, PackedList, ScanRange, TOMBSTONE_BYTES};
-use crate::system::lease;
+use crate::system::{deadline, lease};
 use crate::txn::Pair;
 
 /// The deleted keys of a batch that have no slot.
 #[derive(Default)]
 pub(super) struct BulkDeletes {
-    /// Each key, with `None` as its new index entry.
+    /// Each key, with `None` as its new index entry. `deadline.rs` adds the keys that only get a new
+    /// deadline.
     pub(super) writes: PackedList<(Bytes, Option<IndexEntry>)>,
     /// First and last key of disjoint ranges in which all keys without a slot are deleted.
     pub(super) ranges: BTreeMap<Bytes, Bytes>,
-    /// Size of the keys that had a lease, with the overhead of one tombstone each.
+    /// Size of the keys that had a lease or a deadline, with the overhead of one tombstone each.
     pub(super) leased_key_bytes: u64,
 }
 
@@ -104,7 +105,9 @@ impl Batch<'_> {
         account(&mut self.state, &mut self.live_delta, &key, before, None);
         let lease = before.map_or(0, |meta| meta.lease);
         lease::detach_uncached(&mut self.system, lease, &key)?;
-        if lease != 0 {
+        let deadline_ms = before.map_or(0, |meta| meta.deadline_ms);
+        deadline::requeue(&mut self.system, &key, [deadline_ms, 0]);
+        if lease != 0 || deadline_ms != 0 {
             self.bulk_deletes.leased_key_bytes += key.len() as u64 + TOMBSTONE_BYTES;
         }
         self.bulk_deletes.writes.push((key, None));

@@ -54,22 +54,30 @@ impl Pack for Change {
     }
 }
 
+/// What ends a key: a lease or a deadline. 0 means none.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Lifetime {
+    pub(super) lease: i64,
+    pub(super) deadline_ms: u64,
+}
+
 impl Batch<'_> {
-    /// Writes a record with a lease (0: none), or deletes an existing key if `put` is `None`. The first
-    /// change of a log entry increments the revision of the store.
+    /// Writes a record, or deletes an existing key if `put` is `None`. The first change of a log entry
+    /// increments the revision of the store.
     pub(super) fn change_key(
         &mut self,
         key: &Bytes,
-        put: Option<(&RecordRef, i64)>,
+        put: Option<(&RecordRef, Lifetime)>,
     ) -> Result<(), IndexError> {
         let revision = self.next_revision;
         let log_index = self.log_index();
         self.set_entry(key, |before| {
-            put.map(|(record, lease)| IndexEntry {
+            put.map(|(record, lifetime)| IndexEntry {
                 create_revision: before.map_or(revision, |old| old.create_revision),
                 mod_revision: revision,
                 version: before.map_or(1, |old| old.version + 1),
-                lease,
+                lease: lifetime.lease,
+                deadline_ms: lifetime.deadline_ms,
                 log_index,
                 location: location_of(record),
             })

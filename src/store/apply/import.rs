@@ -153,6 +153,7 @@ impl Batch<'_> {
                     mod_revision: pair.mod_revision.cast_unsigned(),
                     version: pair.version.cast_unsigned(),
                     lease: pair.lease,
+                    deadline_ms: 0,
                     log_index,
                     location: location_of(record),
                 };

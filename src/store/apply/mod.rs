@@ -8,6 +8,7 @@ pub(crate) mod barrier;
 mod batch;
 mod bulk_delete;
 mod change;
+mod deadline;
 mod history;
 mod import;
 mod relocate;
@@ -121,6 +122,7 @@ impl Store {
             }
             self.apply_barrier.release(self.reader.applied_index());
         }
+        system.record_deadline(earliest_deadline_ms(&requests));
         if requests
             .iter()
             .flatten()
@@ -171,7 +173,7 @@ impl Store {
         }
         let pin = |result: &mut CommandResult| pin_for_response(&super_version, result);
         let system = self.reader.system();
-        apply_batch(
+        let results = apply_batch(
             &index,
             system.auth(),
             system.is_importing(),
@@ -179,7 +181,9 @@ impl Store {
             &requests,
             context,
             pin,
-        )
+        )?;
+        system.record_deadline(earliest_deadline_ms(&requests));
+        Ok(results)
     }
 
     pub(super) fn commits(&self) -> MutexGuard<'_, ()> {
@@ -212,6 +216,15 @@ fn decode(entries: &[Entry]) -> Result<Vec<Option<DecodedCommand>>, IndexError> 
     entries.iter().map(decode).collect()
 }
 
+/// Returns the earliest deadline that the requests may set; `u64::MAX` if they set none.
+fn earliest_deadline_ms(requests: &[Option<DecodedCommand>]) -> u64 {
+    let deadlines = requests.iter().flatten().map(|(_, request)| match &**request {
+        Request::Txn(txn) => deadline::earliest_deadline_ms(txn),
+        _ => u64::MAX,
+    });
+    deadlines.fold(u64::MAX, u64::min)
+}
+
 fn records(entry: &Entry) -> &[RecordRef] {
     match &entry.payload {
         Payload::Command(Command::WithoutValues { records, .. }) => records,
@@ -228,6 +241,7 @@ fn needs_own_batch(request: Option<&Request>, responds: &dyn Fn() -> bool) -> bo
         Some(Request::TrimHistory(_)) => true,
         Some(Request::Compact(_) | Request::Import(_) | Request::Auth(_)) => true,
         Some(Request::LeaseGrant(_) | Request::LeaseCheckpoint(_) | Request::Backup(_)) => false,
+        Some(Request::ExpireKeys(_) | Request::PostponeDeadlines(_)) => false,
         Some(Request::Alarm(_) | Request::RaiseFeatureLevel(_) | Request::ClockMs(_)) | None => false,
     }
 }
@@ -382,6 +396,8 @@ fn apply_entry(
             batch.delete_lease_keys(revoke.id)?;
         }
         Request::LeaseCheckpoint(checkpoint) => lease::checkpoint(&mut batch.system, checkpoint)?,
+        Request::ExpireKeys(expire) => batch.expire_keys(expire)?,
+        Request::PostponeDeadlines(postpone) => batch.postpone_deadlines(postpone)?,
         Request::Alarm(alarm) => alarm::apply(&mut batch.system, alarm)?,
         Request::ClockMs(clock_ms) => batch.set_clock(*clock_ms),
         Request::SetHistoryLimit(limit) => batch.set_history_limit(limit)?,

@@ -5,6 +5,7 @@
 
 mod bulk_delete;
 mod changes;
+mod deadlines;
 mod limits;
 mod nonblocking;
 

@@ -5,13 +5,13 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use nezha_api::etcd::{DeleteRangeRequest, RangeRequest};
 use nezha_api::log::operation::Operation;
-use nezha_api::log::{Put, Txn};
+use nezha_api::log::{Put, SetDeadline, Txn};
 use nezha_api::{DELETED_KEY_BYTES_MAX, DELETED_KEYS_MAX};
 use nezha_vlog::RecordRef;
 
 use super::batch::Batch;
 use super::bulk_delete::continue_if_ok;
-use super::change::AttachedKeys;
+use super::change::{AttachedKeys, Lifetime};
 use crate::index::{IndexEntryMeta, IndexError, ScanItem, ScanRange};
 use crate::system::alarm;
 use crate::txn::{
@@ -36,6 +36,7 @@ pub(super) fn reads_committed_index(txn: &Txn, responds: &dyn Fn() -> bool) -> b
     compares.any(|compare| !compare.range_end.is_empty())
         || operations.any(|operation| match &operation.operation {
             Some(Operation::DeleteRange(delete)) => !delete.range_end.is_empty(),
+            Some(Operation::SetDeadline(set)) => !set.range_end.is_empty(),
             // A read at a revision reads the state before the transaction.
             Some(Operation::Range(range)) => {
                 (!range.range_end.is_empty() || range.revision != 0) && responds()
@@ -110,6 +111,7 @@ impl TxnApplier<'_, '_> {
                         check_revision(range.revision, &self.batch.state)?;
                     }
                     Step::DeleteRange(delete) if !checks_puts => self.count_deleted(delete, &mut totals)?,
+                    Step::SetDeadline(set) if !checks_puts => self.check_set_deadline(set, &mut totals)?,
                     _ => {}
                 }
                 totals.check().map_err(CommandError::from)
@@ -148,6 +150,28 @@ impl TxnApplier<'_, '_> {
         })
     }
 
+    /// Adds the keys that `set` selects to `totals`. Refuses a key with a lease, which must keep it.
+    fn check_set_deadline(&mut self, set: &SetDeadline, totals: &mut Totals) -> Result<(), CommandError> {
+        let mut add = |key: &Bytes, lease: i64| {
+            if lease != 0 {
+                return Err(Refusal::HasLease);
+            }
+            totals.add(key, None);
+            totals.check()
+        };
+        if set.range_end.is_empty() {
+            let current = self.batch.meta(&set.key)?;
+            return Ok(add(&set.key, current.map_or(0, |meta| meta.lease))?);
+        }
+        let mut result = Ok(());
+        let range = key_range(&set.key, &set.range_end);
+        self.batch.system.view()?.scan(&range, &mut |key, entry| {
+            result = add(&key, entry.lease);
+            continue_if_ok(&result)
+        })?;
+        Ok(result?)
+    }
+
     fn run(&mut self, branch: &Branch<'_>) -> Result<TxnResult, IndexError> {
         let mut result = TxnResult {
             succeeded: branch.succeeded,
@@ -157,6 +181,9 @@ impl TxnApplier<'_, '_> {
             let done = match step {
                 Step::Put(put) => self.put(put)?,
                 Step::DeleteRange(delete) => self.delete_range(delete)?,
+                Step::SetDeadline(set) => OperationResult::SetDeadline {
+                    keys: self.batch.set_deadlines(set)?,
+                },
                 // The response is the only effect of a read.
                 Step::Range(_) if !self.responds => continue,
                 Step::Range(range) => self.range(range)?,
@@ -180,12 +207,19 @@ impl TxnApplier<'_, '_> {
     fn put(&mut self, put: &Put) -> Result<OperationResult, IndexError> {
         let record = &self.records[put.position as usize];
         let previous = self.previous(&record.key, put.prev_kv)?;
-        let lease = if put.ignore_lease {
-            self.batch.meta(&record.key)?.map_or(0, |meta| meta.lease)
+        let lifetime = if put.ignore_lease || put.keep_deadline {
+            let current = self.batch.meta(&record.key)?;
+            current.map_or_else(Lifetime::default, |meta| Lifetime {
+                lease: meta.lease,
+                deadline_ms: meta.deadline_ms,
+            })
         } else {
-            put.lease
+            Lifetime {
+                lease: put.lease,
+                deadline_ms: put.deadline_ms,
+            }
         };
-        self.batch.change_key(&record.key, Some((record, lease)))?;
+        self.batch.change_key(&record.key, Some((record, lifetime)))?;
         let revision = self.batch.state.revision;
         Ok(OperationResult::Put { revision, previous })
     }

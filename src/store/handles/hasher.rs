@@ -103,7 +103,8 @@ pub enum HashError {
 ///     value
 /// ```
 ///
-/// Little-endian. Without values the record ends with their length.
+/// Little-endian. Without values the record ends with their length. A deadline can change within a revision,
+/// so only the rows of the system table cover it.
 #[derive(Default)]
 pub struct StateHash {
     sha: Sha256,

@@ -1,6 +1,7 @@
 //! Caches the system table rows that every request checks, so that async workers never wait for the index.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
@@ -19,6 +20,8 @@ pub struct SystemCache {
     /// When apply has last recorded the progress of a continuous backup.
     pub(crate) backup_progress_at: Mutex<Option<Instant>>,
     pub(crate) import_state: ArcSwap<ImportState>,
+    /// See [`SystemCache::take_earliest_deadline_ms`].
+    earliest_deadline_ms: AtomicU64,
 }
 
 impl SystemCache {
@@ -31,7 +34,19 @@ impl SystemCache {
             backups: ArcSwap::from_pointee(Backups::read(index)?),
             backup_progress_at: Mutex::default(),
             import_state: ArcSwap::from_pointee(ImportState::read(index)?),
+            earliest_deadline_ms: AtomicU64::new(u64::MAX),
         })
+    }
+
+    /// Records a deadline that apply has committed.
+    pub(crate) fn record_deadline(&self, deadline_ms: u64) {
+        self.earliest_deadline_ms.fetch_min(deadline_ms, Ordering::AcqRel);
+    }
+
+    /// Returns the earliest deadline that apply has committed since the last call; `u64::MAX` if there was
+    /// none. The reader of the expiry queue may already have passed it.
+    pub fn take_earliest_deadline_ms(&self) -> u64 {
+        self.earliest_deadline_ms.swap(u64::MAX, Ordering::AcqRel)
     }
 
     /// Returns the users and roles.

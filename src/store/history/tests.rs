@@ -565,6 +565,7 @@ fn rows_have_the_documented_bytes() {
         mod_revision: 3,
         version: 2,
         lease: 0,
+        deadline_ms: 0,
         log_index: 7,
     };
     let change = PastChange {

@@ -13,9 +13,10 @@
 
 use std::sync::LazyLock;
 
-use nezha_api::log::TokenKey;
 use nezha_api::log::auth_change::Change;
+use nezha_api::log::operation::Operation;
 use nezha_api::log::request::Request;
+use nezha_api::log::{TokenKey, Txn};
 
 /// Level of an empty store, and of all commands whose header states no level. Lower levels were never
 /// released.
@@ -27,7 +28,7 @@ pub const WRITE_IDS: u32 = 5;
 /// Value records may be compressed.
 pub const COMPRESSION: u32 = 7;
 /// Level of all changes in version 0.6, which docs/operating/upgrades.md lists.
-pub const V0_6: u32 = 8;
+pub const V0_6: u32 = nezha_api::DEADLINES_LEVEL;
 /// Highest level that this build can apply.
 const LEVEL_MAX: u32 = V0_6;
 /// Highest level of 0.5, the oldest release that may share a cluster with this build. Peers that lack it are
@@ -66,6 +67,8 @@ pub fn needed_by(request: &Request) -> u32 {
         request if token_key(request).is_some_and(|key| key.is_private) => V0_3,
         Request::Backup(progress) if progress.oldest_restorable_ms > 0 => V0_3,
         Request::SetHistoryLimit(limit) if limit.keeps_shrinkage || limit.ages_shrinkage => V0_6,
+        Request::Txn(txn) if has_deadlines_or_counts(txn) => V0_6,
+        Request::ExpireKeys(_) | Request::PostponeDeadlines(_) => V0_6,
         Request::Txn(_)
         | Request::LeaseGrant(_)
         | Request::LeaseRevoke(_)
@@ -81,6 +84,17 @@ pub fn needed_by(request: &Request) -> u32 {
         | Request::Backup(_)
         | Request::RaiseFeatureLevel(_) => FIRST,
     }
+}
+
+fn has_deadlines_or_counts(txn: &Txn) -> bool {
+    let mut operations = txn.success.iter().chain(&txn.failure);
+    txn.compare.iter().any(|compare| compare.keys.is_some())
+        || operations.any(|operation| match &operation.operation {
+            Some(Operation::Put(put)) => put.deadline_ms != 0 || put.keep_deadline,
+            Some(Operation::SetDeadline(_)) => true,
+            Some(Operation::Txn(nested)) => has_deadlines_or_counts(nested),
+            Some(Operation::DeleteRange(_) | Operation::Range(_)) | None => false,
+        })
 }
 
 /// Returns the key in `request`, if it has one.

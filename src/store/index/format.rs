@@ -19,10 +19,11 @@
 //!
 //! opt    present u8 (0 or 1), term u64, node u64, index u64 (zeros when absent)
 //!
-//! entry  format u8: version 2 in the high half; bit 0: the value is inline;
+//! entry  format u8: version 1 in the highest three bits; bit 0: the value is inline;
 //!                   bit 1: the value is in a value segment; bit 2: the key has a lease;
-//!                   bit 3: the value is compressed, and so not inline
-//!        varints:   create_revision, mod_revision, version of the key, log_index, lease (if it has one)
+//!                   bit 3: the value is compressed, and so not inline; bit 4: the key has a deadline
+//!        varints:   create_revision, mod_revision, version of the key, log_index,
+//!                   lease or deadline_ms (if it has one)
 //!        if inline: the value, to the end
 //!        otherwise: varints: segment without its highest bit, offset, stored_len,
 //!                   original_len (if it is compressed)
@@ -52,11 +53,12 @@ const PREFIX_SYSTEM: &[u8] = b"\x03";
 
 const MAGIC: &[u8; 8] = b"NZHAIDX\0";
 const STATE_VERSION: u8 = 4;
-const ENTRY_VERSION: u8 = 2 << 4;
+const ENTRY_VERSION: u8 = 1 << 5;
 const INLINE: u8 = 1;
 const IN_VALUE_SEGMENT: u8 = 2;
 const HAS_LEASE: u8 = 4;
 const COMPRESSED: u8 = 8;
+const HAS_DEADLINE: u8 = 16;
 /// Capacity for an entry with numbers of average length and without an inline value.
 const ENTRY_BYTES: usize = 32;
 /// Bit that distinguishes value segments from log segments.
@@ -163,7 +165,8 @@ pub fn put_entry(entry: &IndexEntry, out: &mut Vec<u8>) {
             | flag(inline.is_some(), INLINE)
             | flag(segment & VALUE_SEGMENT_BIT != 0, IN_VALUE_SEGMENT)
             | flag(entry.lease != 0, HAS_LEASE)
-            | flag(is_compressed, COMPRESSED),
+            | flag(is_compressed, COMPRESSED)
+            | flag(entry.deadline_ms != 0, HAS_DEADLINE),
     );
     encode_varint(entry.create_revision, out);
     encode_varint(entry.mod_revision, out);
@@ -171,6 +174,9 @@ pub fn put_entry(entry: &IndexEntry, out: &mut Vec<u8>) {
     encode_varint(entry.log_index, out);
     if entry.lease != 0 {
         encode_varint(entry.lease.cast_unsigned(), out);
+    }
+    if entry.deadline_ms != 0 {
+        encode_varint(entry.deadline_ms, out);
     }
     match &entry.location {
         ValueLocation::At(at) => {
@@ -192,7 +198,7 @@ pub fn decode_entry(mut bytes: &[u8]) -> Result<IndexEntry, DecodeError> {
     let location_flag = if format & INLINE == 0 { COMPRESSED } else { INLINE };
     expect_tag(
         "entry format",
-        format & !(location_flag | IN_VALUE_SEGMENT | HAS_LEASE),
+        format & !(location_flag | IN_VALUE_SEGMENT | HAS_LEASE | HAS_DEADLINE),
         ENTRY_VERSION,
     )?;
     let create_revision = varint(&mut bytes, WHAT)?;
@@ -203,6 +209,11 @@ pub fn decode_entry(mut bytes: &[u8]) -> Result<IndexEntry, DecodeError> {
         0
     } else {
         varint(&mut bytes, WHAT)?.cast_signed()
+    };
+    let deadline_ms = if format & HAS_DEADLINE == 0 {
+        0
+    } else {
+        varint(&mut bytes, WHAT)?
     };
     let location = if format & INLINE == 0 {
         let highest_bit = if format & IN_VALUE_SEGMENT == 0 {
@@ -238,6 +249,7 @@ pub fn decode_entry(mut bytes: &[u8]) -> Result<IndexEntry, DecodeError> {
         mod_revision,
         version,
         lease,
+        deadline_ms,
         log_index,
     })
 }

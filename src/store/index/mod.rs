@@ -31,6 +31,7 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use nezha_api::codec::field_len;
 use nezha_api::etcd::KeyValue;
+use nezha_api::v1::KeyMetadata;
 use nezha_vlog::{LogId, NONBLOCKING_BYTES_MAX, SegmentId, ValueRef, record_len, verify_record};
 use prost::Message;
 
@@ -86,6 +87,8 @@ pub struct IndexEntry {
     pub version: u64,
     /// Lease of the key; 0: none.
     pub lease: i64,
+    /// When the key expires, in milliseconds since 1970; 0: never. A key with a lease has no deadline.
+    pub deadline_ms: u64,
     /// Raft log index of the last write, which the value record contains.
     pub log_index: u64,
 }
@@ -161,6 +164,18 @@ impl IndexEntry {
         }
     }
 
+    /// Returns the metadata for clients of `nezha.v1`.
+    pub fn key_metadata(&self) -> KeyMetadata {
+        KeyMetadata {
+            create_revision: self.create_revision,
+            mod_revision: self.mod_revision,
+            version: self.version,
+            lease: self.lease,
+            value_bytes: Some(self.original_len() as u64),
+            deadline_ms: self.deadline_ms,
+        }
+    }
+
     /// Returns the encoded size of [`IndexEntry::key_value`] with a value of `value_len` bytes.
     pub fn key_value_len(&self, key: &Bytes, value_len: usize) -> usize {
         let value_field_len = if value_len == 0 { 0 } else { field_len(value_len) };
@@ -174,6 +189,7 @@ impl IndexEntry {
             mod_revision: self.mod_revision,
             version: self.version,
             lease: self.lease,
+            deadline_ms: self.deadline_ms,
             original_len: self.original_len(),
             stored_len: self.stored_len(),
             segment: self.segment(),
@@ -192,6 +208,8 @@ pub struct IndexEntryMeta {
     pub version: u64,
     /// As in [`IndexEntry`].
     pub lease: i64,
+    /// As in [`IndexEntry`].
+    pub deadline_ms: u64,
     /// As in [`IndexEntry`].
     pub original_len: usize,
     /// As in [`IndexEntry`].
@@ -286,8 +304,8 @@ pub struct WriteSet {
     /// First and last key of disjoint ranges in which no key survives except the new ones in `entries`. This
     /// is only a hint, because `entries` lists each deleted key too.
     pub cleared_ranges: BTreeMap<Bytes, Bytes>,
-    /// Size of the leased keys that a revocation or a range deletes. Their tombstones are far larger than the
-    /// command that the disk budget has admitted.
+    /// Size of the keys with a lease or a deadline that a revocation or a range deletes. The tombstones of
+    /// their rows are far larger than the command that the disk budget has admitted.
     pub leased_key_bytes: u64,
     /// Keys of the system table and their new values; `None` deletes the row. Each key occurs at most once.
     pub system: PackedList<(Bytes, Option<Bytes>)>,

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nezha_api::etcd::KeyValue;
+use nezha_api::v1::KeyMetadata;
 
 use super::super_version::SuperVersion;
 use super::tier::ReadTier;
@@ -131,14 +132,14 @@ impl Cursor {
     }
 
     /// Returns the next row, unless there is none or it may take more than `bytes_max` in a message. Also
-    /// returns the original length of the value, even if the cursor reads no values.
+    /// returns what etcd's message lacks, such as the length of a value that the cursor does not read.
     ///
     /// Errors: as [`ValueReader::pop_value`]; `Canceled`.
     pub fn next_row(
         &mut self,
         bytes_max: u64,
         tier: ReadTier<'_>,
-    ) -> Result<Option<(KeyValue, u64)>, StoreError> {
+    ) -> Result<Option<(KeyValue, KeyMetadata)>, StoreError> {
         let has_values = self.values.is_some();
         let fits = |key: &Bytes, entry: &IndexEntry| {
             row_bytes(key, entry, has_values) + ROW_OVERHEAD_BYTES <= bytes_max
@@ -152,7 +153,7 @@ impl Cursor {
             };
             // Otherwise the reader needs more keys to prefetch.
             if let Some(((key, entry), value)) = row {
-                return Ok(Some((entry.key_value(key, value), entry.original_len() as u64)));
+                return Ok(Some((entry.key_value(key, value), entry.key_metadata())));
             }
         }
         Ok(None)

@@ -52,6 +52,7 @@ pub(crate) const NO_VALUE: IndexEntry = IndexEntry {
     mod_revision: 0,
     version: 0,
     lease: 0,
+    deadline_ms: 0,
     log_index: 0,
 };
 

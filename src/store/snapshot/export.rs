@@ -15,11 +15,10 @@ use super::format::{ChangeRecord, FrameWriter, Item, KeyMeta, StateRecord, Syste
 use crate::error::StoreError;
 use crate::handles::hasher::{HashOptions, hash_view};
 use crate::history::HistoryReader;
-use crate::index::{
-    AppliedState, IndexEntry, IndexView, SYSTEM_END, ScanRange, ValueLocation, feature_level,
-};
+use crate::index::{AppliedState, IndexEntry, IndexView, ScanRange, ValueLocation, feature_level};
 use crate::read::super_version::SuperVersion;
 use crate::read::value_reader::{NO_VALUE, ValueReader, ValueRow};
+use crate::system::SNAPSHOT_ROWS_END;
 use crate::system::auth::token_key;
 
 /// Writes a snapshot of the current state of `super_version` to `out`, which should be buffered.
@@ -160,7 +159,7 @@ impl<W: Write> Exporter<W> {
     fn write_all(&mut self, view: &dyn IndexView, is_backup: bool) -> io::Result<()> {
         self.frames.write(&Item::State(view.state().into()), &[])?;
         let mut written = Ok(());
-        let scanned = view.scan_system(b"", SYSTEM_END, &mut |key, value| {
+        let scanned = view.scan_system(b"", SNAPSHOT_ROWS_END, &mut |key, value| {
             let value = if is_backup {
                 token_key::redact_row(key, value)
             } else {

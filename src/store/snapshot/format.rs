@@ -7,8 +7,8 @@
 //! record    a value record, as in the log; empty if the item has no value
 //! ```
 //!
-//! The items come in this order: the state, the system table rows, the keys, the history's changes, and an
-//! end marker.
+//! The items come in this order: the state, the system table rows without the expiry queue, the keys, the
+//! history's changes, and an end marker.
 //!
 //! Each checksum is the CRC-32 of all earlier frames and of its own frame so far, so it also detects missing
 //! or reordered frames. It skips the other checksums, and covers only a record's first four bytes. Those are
@@ -125,6 +125,8 @@ pub(crate) struct KeyMeta {
     pub(super) version: u64,
     #[prost(int64, tag = "4")]
     pub(super) lease: i64,
+    #[prost(uint64, tag = "5")]
+    pub(super) deadline_ms: u64,
 }
 
 impl From<&IndexEntry> for KeyMeta {
@@ -134,6 +136,7 @@ impl From<&IndexEntry> for KeyMeta {
             mod_revision: entry.mod_revision,
             version: entry.version,
             lease: entry.lease,
+            deadline_ms: entry.deadline_ms,
         }
     }
 }

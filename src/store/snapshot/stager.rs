@@ -116,7 +116,7 @@ impl SnapshotStager {
             return Err(invalid("a key follows the history".to_owned()));
         }
         // All rows precede the keys, which are checked against them.
-        if !self.system.is_empty() {
+        if self.last_key.is_none() && !self.system.is_empty() {
             self.commit()?;
         }
         let (key, entry) = self.write_value(meta, record)?;
@@ -125,6 +125,11 @@ impl SnapshotStager {
                 "a key is missing in its lease {:x}",
                 entry.lease
             )));
+        }
+        if entry.deadline_ms != 0 {
+            let row_key = system::deadline::row_key(entry.deadline_ms, &key);
+            self.entries_bytes += row_key.len();
+            self.system.push((row_key, Some(Bytes::new())));
         }
         account(
             &mut self.state,
@@ -181,6 +186,7 @@ impl SnapshotStager {
             mod_revision,
             version,
             lease,
+            deadline_ms,
         } = meta;
         let record = decode_record(bytes.clone()).map_err(|e| invalid(e.to_string()))?;
         if record.is_delete {
@@ -210,6 +216,7 @@ impl SnapshotStager {
             mod_revision,
             version,
             lease,
+            deadline_ms,
             log_index: record.log_index,
         };
         // Copy the key: a slice would keep the whole record in memory.

@@ -47,6 +47,7 @@ fn push(
         mod_revision: nezha_vlog::decode_record(record.clone()).map_or(7, |record| record.log_index),
         version,
         lease: 0,
+        deadline_ms: 0,
     };
     stager.push(meta, record)
 }

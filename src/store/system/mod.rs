@@ -8,14 +8,16 @@
 pub(crate) mod alarm;
 pub mod auth;
 pub(crate) mod backup;
+pub(crate) mod deadline;
 mod import;
 pub(crate) mod lease;
 mod row;
 
-use crate::index::{IndexError, SYSTEM_END};
+use crate::index::IndexError;
 
 pub use alarm::Alarms;
 pub use backup::Backups;
+pub use deadline::QueuePosition;
 pub use import::ImportState;
 pub use lease::Lease;
 pub use row::{RowText, SystemBatch};
@@ -26,7 +28,7 @@ use row::{SystemRow, invalid_row};
 type Describe = fn(&[u8], &[u8]) -> Option<RowText>;
 
 /// All tables, by id. The ids are part of the formats of index, snapshots and hashes.
-const TABLES: [(u8, Describe); 8] = [
+const TABLES: [(u8, Describe); 9] = [
     table::<Alarms>(),
     table::<Lease>(),
     table::<lease::LeaseKey>(),
@@ -35,12 +37,17 @@ const TABLES: [(u8, Describe); 8] = [
     table::<auth::Role>(),
     table::<Backups>(),
     table::<ImportState>(),
+    table::<deadline::Deadline>(),
 ];
 
-/// The start and end keys of the rows that do not belong to leases. Their number does not grow with the data.
+/// The end of the rows that a snapshot contains. The later ones follow from the keys.
+pub(crate) const SNAPSHOT_ROWS_END: &[u8] = &[deadline::Deadline::TABLE];
+
+/// The start and end keys of the rows that belong to neither leases nor keys. Their number does not grow with
+/// the data.
 pub(crate) const ROWS_WITHOUT_LEASES: [(&[u8], &[u8]); 2] = [
     (&[], &[Lease::TABLE]),
-    (&[lease::LeaseKey::TABLE + 1], SYSTEM_END),
+    (&[lease::LeaseKey::TABLE + 1], SNAPSHOT_ROWS_END),
 ];
 
 const fn table<R: SystemRow>() -> (u8, Describe) {
@@ -61,6 +68,7 @@ pub fn describe(key: &[u8], value: &[u8]) -> Result<RowText, IndexError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::index::SYSTEM_END;
 
     #[test]
     fn ids_of_tables_ascend() {

@@ -197,7 +197,12 @@ impl<'a> SystemBatch<'a> {
 
     /// Deletes a row that the batch neither reads nor writes otherwise, with little memory.
     pub(super) fn delete_uncached<R: SystemRow>(&mut self, key: &[u8]) {
-        self.uncached.push((full_key::<R>(key).into(), None));
+        self.write_uncached(full_key::<R>(key).into(), None);
+    }
+
+    /// Like [`SystemBatch::delete_uncached`], for any write. `key` starts with the id of the table.
+    pub(super) fn write_uncached(&mut self, key: Bytes, value: Option<Bytes>) {
+        self.uncached.push((key, value));
     }
 
     /// Returns the changed rows, for [`crate::index::WriteSet`].

@@ -50,6 +50,7 @@ fn entry(value: &[u8], revisions: [u64; 3]) -> IndexEntry {
         mod_revision: revisions[1],
         version: revisions[2],
         lease: 0,
+        deadline_ms: 0,
         log_index: revisions[1],
     }
 }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use nezha_api::etcd::compare::{CompareResult, CompareTarget, TargetUnion};
 use nezha_api::etcd::{self, DeleteRangeRequest, RangeRequest};
 use nezha_api::log::operation::Operation;
-use nezha_api::log::{Compare, ComparedValues, Put, Txn};
+use nezha_api::log::{Compare, ComparedValues, Put, SetDeadline, Txn};
 
 use super::{CommandError, RangeError, RangeMemory, Refusal, key_range};
 use crate::index::{IndexEntryMeta, IndexError, ScanItem, ScanRange};
@@ -46,6 +46,8 @@ pub enum Step<'a> {
     Put(&'a Put),
     /// Deletes keys.
     DeleteRange(&'a DeleteRangeRequest),
+    /// Changes the deadlines of keys.
+    SetDeadline(&'a SetDeadline),
     /// Reads keys.
     Range(&'a RangeRequest),
     /// A nested transaction.
@@ -95,6 +97,7 @@ impl Chooser<'_> {
             steps.push(match &operation.operation {
                 Some(Operation::Put(put)) => Step::Put(put),
                 Some(Operation::DeleteRange(delete)) => Step::DeleteRange(delete),
+                Some(Operation::SetDeadline(set)) => Step::SetDeadline(set),
                 Some(Operation::Range(range)) => Step::Range(range),
                 Some(Operation::Txn(nested)) => Step::Txn(self.branch(nested)?),
                 // The validation refuses this before the leader proposes it.
@@ -136,6 +139,9 @@ impl Chooser<'_> {
                 return Err(Refusal::Conflict.into());
             }
             return Ok(values.holds);
+        }
+        if let Some(required) = compare.keys {
+            return Ok(all_hold && keys == required);
         }
         Ok(if keys == 0 {
             number_holds(request, None)
@@ -270,6 +276,7 @@ mod tests {
                 mod_revision: 2,
                 version: 1,
                 lease: 0,
+                deadline_ms: 0,
                 original_len: 0,
                 stored_len: 0,
                 segment: None,
@@ -288,7 +295,7 @@ mod tests {
                 range_end: Bytes::from_static(&[0]),
                 ..etcd::Compare::default()
             }),
-            values: None,
+            ..Compare::default()
         };
         let txn = Txn {
             compare: vec![compare; 2],

@@ -130,6 +130,7 @@ fn has_changed_keys(txn: &TxnResult) -> bool {
     txn.operations.iter().any(|operation| match operation {
         OperationResult::Put { .. } => true,
         OperationResult::DeleteRange { deleted, .. } => *deleted > 0,
+        OperationResult::SetDeadline { keys } => *keys > 0,
         OperationResult::Range { .. } => false,
         OperationResult::Txn(nested) => has_changed_keys(nested),
     })
@@ -182,6 +183,7 @@ fn txn_bytes(txn: &TxnResult) -> usize {
                 .map(|(key, entry)| pair_bytes(key, entry.as_ref()));
             range.request.encoded_len() + written.sum::<usize>()
         }
+        OperationResult::SetDeadline { .. } => 0,
         OperationResult::Txn(nested) => txn_bytes(nested),
     });
     operations.map(|bytes| ITEM_BYTES + bytes).sum()
@@ -207,6 +209,7 @@ fn visit_keys(txn: &mut TxnResult, visit: &mut dyn FnMut(&mut Bytes, Option<&mut
                 }
                 continue;
             }
+            OperationResult::SetDeadline { .. } => continue,
             OperationResult::Txn(nested) => {
                 visit_keys(nested, visit);
                 continue;

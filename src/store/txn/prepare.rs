@@ -141,6 +141,7 @@ impl Preparer<'_, '_> {
             prev_kv: put.prev_kv,
             ignore_lease: put.ignore_lease,
             value_revision,
+            ..log::Put::default()
         })
     }
 
@@ -178,6 +179,7 @@ impl Preparer<'_, '_> {
         Ok(log::Compare {
             compare: Some(compare),
             values,
+            keys: None,
         })
     }
 }

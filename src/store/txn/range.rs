@@ -377,6 +377,7 @@ mod tests {
                     create_revision: rng.random_range(1..99),
                     mod_revision: rng.random_range(1..99),
                     lease: 0,
+                    deadline_ms: 0,
                     location: ValueLocation::Inline(vec![rng.random_range(0..9)].into()),
                     log_index: 0,
                 };

@@ -61,7 +61,7 @@ fn read_branch(
                 continue;
             }
             // The transaction contains no other operations.
-            Step::Put(_) | Step::DeleteRange(_) => continue,
+            Step::Put(_) | Step::DeleteRange(_) | Step::SetDeadline(_) => continue,
         };
         let revision = match check_revision(range.revision, state) {
             Ok(revision) => revision,

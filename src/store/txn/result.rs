@@ -76,7 +76,9 @@ impl TxnResult {
             match operation {
                 OperationResult::Range { read, .. } => reads.push(read),
                 OperationResult::Txn(nested) => reads.append(&mut nested.range_reads()),
-                OperationResult::Put { .. } | OperationResult::DeleteRange { .. } => {}
+                OperationResult::Put { .. }
+                | OperationResult::DeleteRange { .. }
+                | OperationResult::SetDeadline { .. } => {}
             }
         }
         reads
@@ -104,6 +106,7 @@ impl TxnResult {
                 RangeRead::Done(selected) => !selected.pairs.is_empty(),
                 RangeRead::Pending(_) => true,
             },
+            OperationResult::SetDeadline { .. } => false,
             OperationResult::Txn(nested) => nested.has_pairs(),
         })
     }
@@ -121,6 +124,8 @@ pub enum OperationResult {
         deleted: u64,
         previous: Vec<Pair>,
     },
+    /// `keys`: number of selected keys that exist. The revision stays the same.
+    SetDeadline { keys: u64 },
     /// `keys_only`: the response needs no values.
     Range {
         revision: u64,
@@ -142,7 +147,7 @@ impl OperationResult {
                 read: RangeRead::Done(selected),
                 ..
             } => selected.pairs.as_slice(),
-            Self::Range { .. } | Self::Txn(_) => return None,
+            Self::Range { .. } | Self::SetDeadline { .. } | Self::Txn(_) => return None,
         };
         pairs.first().filter(|_| pairs.len() == 1)
     }
@@ -206,6 +211,8 @@ pub enum Refusal {
     LeaseExists,
     /// The lease has too many keys.
     LeaseFull,
+    /// A key whose deadline shall change has a lease.
+    HasLease,
     /// A put must keep the value or the lease of a key that does not exist.
     KeyNotFound,
     /// Ranges select too many keys to delete or to compare.

@@ -50,6 +50,7 @@ impl WatchHub {
             mod_revision: revision,
             version: old.as_ref().map_or(1, |old| old.version + 1),
             lease: 0,
+            deadline_ms: 0,
             log_index: 0,
             location: ValueLocation::Inline(
                 put.value.into_original().expect("this member has compressed it"),

@@ -203,3 +203,38 @@ def test_a_cluster_upgrades_during_faults():
     version = re.escape(run(KVD, "--version").stdout.split()[1])
     upgraded = rf"(?m)^(kvd \S+, feature level \d+ of \d+, then )?kvd {version}, feature level (\d+) of \2$"
     assert re.search(upgraded, printed), "the cluster has not completed the upgrade"
+
+
+@pytest.mark.ci
+@pytest.mark.needs("etcd")
+def test_a_ttl_is_a_lease_until_the_upgrade_and_again_in_an_etcd_snapshot(scratch):
+    release = build_release()
+    with ClusterWithUsers(release, scratch / "cluster") as cluster:
+
+        def put(key, nodes=None):
+            """Returns what `kvctl ttl` reports about a new key with a TTL of an hour."""
+            assert cluster.kvctl("put", key, "v", "--ttl=1h", nodes=nodes) == "OK\n"
+            ttl = json.loads(cluster.kvctl("ttl", key, "-w", "json"))
+            assert 3500 < ttl["ttl"] <= 3600, ttl
+            return ttl
+
+        assert put("ttl/release")["lease"]
+        cluster.install(PROGRAMS, [0, 1])
+        for leader in 0, 2:
+            cluster.kvctl("leader", "transfer", f"n{leader + 1}")
+            assert all(put(f"ttl/mixed/{leader}/{node}", [node])["lease"] for node in cluster.nodes)
+            refused = run(PROGRAMS / "kvctl", f"--endpoints={cluster.endpoint(1)}", "put", "k", "v", "--keep-ttl", check=False)
+            assert refused.returncode == 4 and "feature level 8" in refused.stderr, refused
+        cluster.install(PROGRAMS, [2])
+        wait_for("feature level 8", lambda: cluster.levels() == {8})
+        for number in range(3):
+            ttl = put(f"ttl/new/{number}")
+            assert ttl["deadline"] and not ttl["lease"]
+
+        snapshot = scratch / "etcd.db"
+        run(etcd_tool("etcdctl"), f"--endpoints={cluster.endpoint(0)}", "snapshot", "save", snapshot)
+        with MixedCluster(release, scratch / "back") as back:
+            back.kvctl("import", "--file", snapshot, version=release)
+            ttls = [json.loads(back.kvctl("ttl", f"ttl/new/{number}", "-w", "json")) for number in range(3)]
+            assert all(3500 < ttl["granted_ttl"] <= 3960 for ttl in ttls), ttls
+            assert len(back.kvctl("scan", "ttl/").splitlines()) == 10

@@ -1,21 +1,17 @@
-//! Goal: batches and range deletes are atomic, and keys with a TTL share leases and expire.
+//! Goal: batches and range deletes are atomic.
 //! Method: the Rust client against real members. Raw calls at a follower cover forwarding.
 
-use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
-
 use bytes::Bytes;
-use futures::future::try_join_all;
 use nezha_api::errors::Reason;
 use nezha_api::v1::batch_operation::Operation;
 use nezha_api::v1::{
     BatchGetRequest, BatchOperation, BatchWriteRequest, DeleteRangeRequest, KeyCheck, PutRequest,
 };
 use nezha_client::{Client, ClientOptions, Condition, WriteBatch};
-use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, assert_refused, block_on, eventually, tls};
+use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, assert_refused, block_on, tls};
 use tonic::Code;
 
-fn connect(cluster: &Cluster) -> Client {
+pub(crate) fn connect(cluster: &Cluster) -> Client {
     let options = ClientOptions {
         timeout: SERVING_PATIENCE,
         dialer: tls::dialer(),
@@ -24,7 +20,7 @@ fn connect(cluster: &Cluster) -> Client {
     Client::connect(cluster.nodes.iter().map(|node| &node.client), options).unwrap()
 }
 
-async fn keys(client: &Client) -> Vec<Bytes> {
+pub(crate) async fn keys(client: &Client) -> Vec<Bytes> {
     let rows = client.scan_prefix("").await.unwrap();
     rows.into_iter().map(|row| row.key).collect()
 }
@@ -170,36 +166,5 @@ fn a_follower_translates_the_writes_and_forwards_them() {
             let refused = follower.batch_write(batch(invalid)).await;
             assert_refused(refused, Code::InvalidArgument, "INVALID_REQUEST");
         }
-    });
-}
-
-#[test]
-#[ignore = "slow"]
-fn keys_with_a_ttl_share_leases_and_expire() {
-    let cluster = Cluster::serving_steadily(1);
-    block_on(async {
-        let client = connect(&cluster);
-        let day = Duration::from_hours(24);
-        let puts = (0..2500).map(|n| client.put_with_ttl(format!("day/{n}"), "", day));
-        try_join_all(puts).await.unwrap();
-        let rows = client.scan_prefix("day/").await.unwrap();
-        let leases = BTreeSet::from_iter(rows.iter().map(|row| row.metadata.unwrap().lease));
-        assert_eq!((leases.len(), client.leases().await.unwrap().len()), (3, 3));
-
-        // The client replaces a lease that is gone.
-        for lease in leases {
-            client.lease_revoke(lease).await.unwrap();
-        }
-        client.put_with_ttl("day", "", day).await.unwrap();
-
-        let (called, ttl) = (Instant::now(), Duration::from_millis(2500));
-        let batch = WriteBatch::new().put("a", "").put("b", "").ttl(ttl);
-        client.batch_write(batch).await.unwrap();
-        eventually("the expiry", SERVING_PATIENCE, || async {
-            let keys = keys(&client).await;
-            (keys == ["day"]).then_some(()).ok_or(format!("{keys:?}"))
-        })
-        .await;
-        assert!(called.elapsed() >= ttl);
     });
 }

@@ -49,6 +49,7 @@ fn is_local(path: &str) -> bool {
         "/Txn",
         "/Versions",
         "/RevisionAt",
+        "/GetTime",
     ];
     let backup_reads = ["/GetPosition", "/ReadSnapshot", "/ReadLog"];
     let auth_reads = [

@@ -73,6 +73,7 @@ impl Pipe {
 fn put(key: impl Into<Bytes>, value: impl Into<Bytes>, condition: Option<Condition>) -> Operation {
     Operation::Put(PutRequest {
         lease: 0,
+        expiry: None,
         key: key.into(),
         value: value.into(),
         precondition: condition.map(|condition| Precondition {

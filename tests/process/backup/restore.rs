@@ -9,6 +9,7 @@ use serde_json::json;
 
 use super::golden::{ROUNDS, assert_round, copy_golden, revision_after};
 use super::{TIMEOUT, Target, USAGE, put, serve, terminate};
+use crate::api::batches::connect;
 use crate::auth::session::{Session, number};
 use crate::harness::load::assert_same_on_every_node;
 use crate::harness::membership::{wait_logged, wipe};
@@ -181,5 +182,37 @@ fn the_option_on_another_member_than_the_first_creates_no_empty_cluster() {
         assert!(code == 13 && !log.contains("restoring a backup"), "{code}: {log}");
         put(&cluster.nodes[1], "z").await;
         assert!(assert_same_on_every_node(&cluster).await.starts_with(&rows));
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_restore_counts_the_keys_that_expire_at_once_or_postpones_all_deadlines() {
+    const TTL: Duration = Duration::from_secs(8);
+    let source = Cluster::serving(1);
+    let target = Target::new(&source, "backup");
+    block_on(async {
+        let client = connect(&source);
+        client
+            .put_with_ttl("long", "", Duration::from_hours(1))
+            .await
+            .unwrap();
+        client.put_with_ttl("short", "", TTL).await.unwrap();
+        let deadline_ms = async |cluster| {
+            let rows = connect(cluster).scan_prefix("long").await.unwrap();
+            rows[0].metadata.unwrap().deadline_ms
+        };
+        let original_ms = deadline_ms(&source).await;
+        target.run("save", 0);
+        tokio::time::sleep(TTL).await;
+        target.check(0);
+
+        let plain = target.restore(1, &[]).await;
+        wait_logged(&plain.nodes[0], "--restore-postpone-deadlines keys=1").await;
+        assert_eq!(deadline_ms(&plain).await, original_ms);
+
+        let mut postponed = target.restore(3, &["--restore-postpone-deadlines"]).await;
+        assert!(deadline_ms(&postponed).await >= original_ms + TTL.as_millis() as u64);
+        postponed.kill_and_check();
     });
 }

@@ -11,6 +11,7 @@ use futures::future::join_all;
 use nezha_api::etcd::lease_client::LeaseClient;
 use nezha_api::etcd::request_op::Request as Operation;
 use nezha_api::etcd::{DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, TxnRequest};
+use nezha_client::Expiry;
 use nezha_jepsen::cluster::disk::LoopDisk;
 use nezha_jepsen::cluster::{Cluster, Conn, SERVING_PATIENCE, block_on, eventually, retry};
 use rand::RngExt;
@@ -19,6 +20,7 @@ use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
 use super::space::fill;
+use crate::api::batches::connect;
 use crate::harness::random;
 use crate::limits::large_ranges::{client, txn_of};
 
@@ -468,5 +470,38 @@ fn the_status_says_how_much_space_a_job_lacks() {
                 .ok_or(format!("{status:?}"))
         })
         .await;
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
+fn expiry_frees_a_full_disk() {
+    let (cluster, _disk) = start(1024);
+    block_on(async {
+        let client = connect(&cluster);
+        let put = |number: u64| {
+            let value = random::value_of(number, b"", 256 << 10);
+            client.put_with_ttl(format!("{number:05}"), value, Duration::from_hours(1))
+        };
+        let mut keys = 0;
+        let refusal = loop {
+            match put(keys).await {
+                Ok(_) => keys += 1,
+                Err(error) => break error,
+            }
+        };
+        assert!(refusal.to_string().contains("space"), "{refusal}");
+        // Like renewing a lease, changing one deadline needs no space for puts.
+        for number in 0..keys / 2 {
+            let now = Expiry::After(Duration::ZERO);
+            assert!(client.set_expiry(format!("{number:05}"), now).await.unwrap());
+        }
+        eventually("space for puts", RECOVERY_TIME, || async {
+            let puts = join_all((keys..keys + keys / 8).map(put)).await;
+            let failed = puts.into_iter().find_map(Result::err);
+            failed.map_or(Ok(()), |error| Err(error.to_string()))
+        })
+        .await;
+        assert_eq!(client.get("00000").await.unwrap(), None);
     });
 }

@@ -33,7 +33,7 @@ Prints the value byte for byte, or exits with 1 if the key does not exist.
 On a terminal, it adds a newline, escapes control characters, and truncates binary values over 1 KiB and
 text over 64 KiB. JSON output then contains value_omitted instead of value.
 JSON keys: found, key, key_encoding, value, value_encoding, create_revision, mod_revision, version,
-lease (if the key has one), cluster_id, node_id, leader_id, term, revision.";
+lease or deadline (if the key has one), cluster_id, node_id, leader_id, term, revision.";
 
 /// Arguments of `kvctl get`.
 #[derive(Debug, Args)]

@@ -2,6 +2,7 @@
 
 pub mod compact;
 pub mod del;
+mod expired;
 pub mod get;
 pub mod history;
 pub mod import;
@@ -11,6 +12,7 @@ pub mod lock;
 pub mod put;
 pub mod scan;
 pub mod tree;
+pub mod ttl;
 pub mod txn;
 pub mod undo;
 pub mod watch;

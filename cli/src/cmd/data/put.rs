@@ -1,15 +1,17 @@
 use std::fs::File;
 use std::io::Read;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use futures::future::select_ok;
 use nezha_api::VALUE_BYTES_CEILING;
 use nezha_api::errors::STORE_IN_PIECES;
-use nezha_client::{ClientError, Condition};
+use nezha_client::{Condition, Expiry};
 use serde::Serialize;
 
-use super::lease::{parse_id, parse_ttl};
+use super::lease::parse_id;
+use super::ttl::parse_ttl;
 use crate::args::{ConditionArgs, Format};
 use crate::context::Context;
 use crate::error::{CliError, Exit};
@@ -24,13 +26,12 @@ Examples:
   kvctl put lock me --if-absent
   kvctl put counter 2 --if-revision 17
   kvctl put session/7 alice --ttl 30s
+  kvctl put session/7 bob --keep-ttl
   kvctl put session/7 alice --lease 694d77aa9e38260f
 
-Prints OK. With --ttl it also prints the id of the new lease, which you can renew with `kvctl lease
-keep-alive`. Every --ttl creates a lease and the server limits their number, so if you write many expiring
-keys, let them share one --lease.
-JSON keys: succeeded, mod_revision, lease (with --lease or --ttl), cluster_id, node_id, leader_id, term,
-revision.";
+Prints OK. Without --ttl, --keep-ttl or --lease, the key no longer expires. `kvctl ttl` shows or changes the
+time that it has left.
+JSON keys: succeeded, mod_revision, lease (with --lease), cluster_id, node_id, leader_id, term, revision.";
 
 /// Arguments of `kvctl put`.
 #[derive(Debug, Args)]
@@ -51,9 +52,12 @@ pub struct PutArgs {
     /// Attach the key to this lease, so that it is deleted when the lease expires or is revoked
     #[arg(long, value_name = "ID", value_parser = parse_id)]
     lease: Option<i64>,
-    /// Attach the key to a new lease with this time to live, such as 30s or 5m
+    /// Delete the key after this time to live, such as 30s or 5m, rounded up to seconds
     #[arg(long, value_name = "DURATION", value_parser = parse_ttl, conflicts_with = "lease")]
-    ttl: Option<i64>,
+    ttl: Option<Duration>,
+    /// Keep the deadline or the lease that the key has
+    #[arg(long, conflicts_with_all = ["lease", "ttl"])]
+    keep_ttl: bool,
     #[command(flatten)]
     condition: ConditionArgs,
 }
@@ -81,34 +85,16 @@ pub async fn run(context: &Context, args: PutArgs) -> Result<(), CliError> {
     }
     let condition = args.condition.condition();
     let client = &context.client;
-    let lease = match args.ttl {
+    let lease = args.lease.unwrap_or(0);
+    let result = match args.ttl {
         Some(ttl) => {
-            let lease = client.lease_grant(ttl, 0).await?.id;
-            context.progress.set(format!(
-                "lease {} is granted, and the write may still take effect",
-                lease_id(lease)
-            ));
-            lease
+            client
+                .put_with_expiry(key, value, condition, Expiry::After(ttl))
+                .await?
         }
-        None => args.lease.unwrap_or(0),
+        None if args.keep_ttl => client.put_keeping_expiry(key, value, condition).await?,
+        None => client.put_with_lease(key, value, condition, lease).await?,
     };
-    let result = client.put_with_lease(key, value, condition, lease).await;
-    // After other errors, the key may be written.
-    let is_refused = match &result {
-        Ok(result) => !result.succeeded,
-        Err(error) => matches!(
-            error,
-            ClientError::Refused { .. } | ClientError::Unavailable { .. }
-        ),
-    };
-    if args.ttl.is_some() && is_refused {
-        // Callers that retry would otherwise use up their quota of leases. If this fails, the lease expires.
-        context
-            .progress
-            .set("the key was not written, and its lease expires");
-        let _ = client.lease_revoke(lease).await;
-    }
-    let result = result?;
     context
         .progress
         .set("the write has completed, but not its output");
@@ -131,12 +117,7 @@ pub async fn run(context: &Context, args: PutArgs) -> Result<(), CliError> {
             ];
             print(format_table(Format::Table, &["SUCCEEDED", "REVISION", "LEASE"], vec![row]).as_bytes())?;
         }
-        Format::Simple if result.succeeded => {
-            print_line("OK")?;
-            if let Some(lease) = lease.filter(|_| args.ttl.is_some()) {
-                print_line(&format!("lease {lease}"))?;
-            }
-        }
+        Format::Simple if result.succeeded => print_line("OK")?,
         Format::Simple => {}
     }
     if result.succeeded {

@@ -24,7 +24,7 @@ Streams rows from one consistent view of the store. On a terminal it stops after
 value, and with backslashes and unprintable bytes escaped. If more rows exist, stderr shows the options to
 append for them.
 JSON keys of a row: key, key_encoding, value, value_encoding, create_revision, mod_revision, version,
-lease (if the key has one). With --keys-only, value_bytes replaces the value.";
+lease or deadline (if the key has one). With --keys-only, value_bytes replaces the value.";
 
 /// Default row limit on a terminal.
 const TERMINAL_LIMIT: u64 = 100;

@@ -54,6 +54,8 @@ impl KeyState {
 #[derive(Default)]
 pub struct Model {
     rows: BTreeMap<Bytes, KeyState>,
+    /// The deadlines of current keys. They change without a revision, so the versions do not have them.
+    deadlines: BTreeMap<Bytes, u64>,
     /// All versions of each key by revision; `None`: deleted.
     versions: BTreeMap<Bytes, BTreeMap<u64, Option<KeyState>>>,
     /// Log index of the grant of each lease.
@@ -133,6 +135,7 @@ impl Model {
         if record.is_delete {
             self.delete(|key, _| *key == record.key);
         } else {
+            self.set_deadline(&record.key, 0);
             self.put(record.key, record.value, 0);
         }
     }
@@ -159,6 +162,10 @@ impl Model {
                         Operation::Put(put) => {
                             let Record { key, value, .. } = values[put.position as usize].clone();
                             let current = self.rows.get(&key).map_or(0, |row| row.lease);
+                            assert!(!put.keep_deadline, "simulated clients do not keep deadlines");
+                            if !put.ignore_lease {
+                                self.set_deadline(&key, put.deadline_ms);
+                            }
                             self.put(key, value, if put.ignore_lease { current } else { put.lease });
                             is_changed = true;
                         }
@@ -166,6 +173,7 @@ impl Model {
                             is_changed |=
                                 self.delete(|key, _| is_selected(key, &delete.key, &delete.range_end));
                         }
+                        Operation::SetDeadline(set) => self.set_deadline(&set.key, set.deadline_ms),
                         Operation::Range(_) | Operation::Txn(_) => {}
                     }
                 }
@@ -182,6 +190,12 @@ impl Model {
                     self.changes -= u64::from(!self.delete(|_, row| row.lease == revoke.id));
                 }
             }
+            Request::ExpireKeys(expire) => {
+                let is_due = |key: &Bytes| self.deadlines.get(key).is_some_and(|ms| *ms <= expire.time_ms);
+                let due = Vec::from_iter(expire.keys.into_iter().filter(is_due));
+                self.changes += 1;
+                self.changes -= u64::from(!self.delete(|key, _| due.contains(key)));
+            }
             Request::Auth(auth) => {
                 let mut users = users.clone();
                 users.apply(auth.change.expect("a change is set"));
@@ -194,7 +208,9 @@ impl Model {
             | Request::Compact(_)
             | Request::TrimHistory(_) => {}
             Request::Alarm(_) => unreachable!("simulated clients do not change alarms"),
-            Request::ForceRevision(_) => unreachable!("a restored store does not run in the simulation"),
+            Request::ForceRevision(_) | Request::PostponeDeadlines(_) => {
+                unreachable!("a restored store does not run in the simulation")
+            }
             Request::Import(_) => unreachable!("simulations have no imports"),
         }
     }
@@ -270,6 +286,14 @@ impl Model {
             Operation::Range(range) => ![0, self.changes.cast_signed() + 1].contains(&range.revision),
             _ => false,
         })
+    }
+
+    /// Sets the deadline of one key; 0: none. That of an absent key has no effect, because a put replaces it.
+    fn set_deadline(&mut self, key: &Bytes, deadline_ms: u64) {
+        match deadline_ms {
+            0 => self.deadlines.remove(key),
+            _ => self.deadlines.insert(key.clone(), deadline_ms),
+        };
     }
 
     /// Writes a key at the current revision.

@@ -10,8 +10,9 @@ use nezha_api::v1::lease_service_client::LeaseServiceClient;
 use nezha_api::v1::txn_service_client::TxnServiceClient;
 use nezha_api::v1::{
     Consistency, DeleteRequest, GetRequest, KeyMetadata, PutRequest, ResponseHeader, Row, ScanRequest,
+    SetDeadlineRequest, put_request, set_deadline_request,
 };
-use nezha_client::{ClientError, ClientOptions, Condition, Dialer};
+use nezha_client::{ClientError, ClientOptions, Condition, Dialer, Expiry};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Response, Status};
 
@@ -186,6 +187,7 @@ impl Connection {
                         key,
                         value: value.into(),
                         precondition: condition.to_proto(),
+                        expiry: None,
                     },
                     *patience,
                 );
@@ -267,6 +269,50 @@ impl Connection {
             }
         };
         Ok(renewed.ttl)
+    }
+
+    /// Writes a key that expires after `ttl_ms`.
+    pub async fn put_with_ttl(&self, key: &str, value: Vec<u8>, ttl_ms: u64) -> Result<(), Failed> {
+        let key = Bytes::copy_from_slice(key.as_bytes());
+        match self {
+            Connection::Client(client) => {
+                client
+                    .put_with_ttl(key, value, Duration::from_millis(ttl_ms))
+                    .await?;
+            }
+            Connection::Pinned { channel, patience } => {
+                let put = PutRequest {
+                    key,
+                    value: value.into(),
+                    expiry: Some(put_request::Expiry::TtlMs(ttl_ms)),
+                    ..PutRequest::default()
+                };
+                bounded(*patience, kv(channel).put(timed(put, *patience))).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes a key expire after `ttl_ms`. Returns whether it exists.
+    pub async fn set_ttl(&self, key: &str, ttl_ms: u64) -> Result<bool, Failed> {
+        let key = Bytes::copy_from_slice(key.as_bytes());
+        match self {
+            Connection::Client(client) => Ok(client
+                .set_expiry(key, Expiry::After(Duration::from_millis(ttl_ms)))
+                .await?),
+            Connection::Pinned { channel, patience } => {
+                let set = SetDeadlineRequest {
+                    keys: Some(set_deadline_request::Keys::Key(key)),
+                    expiry: Some(set_deadline_request::Expiry::TtlMs(ttl_ms)),
+                };
+                Ok(
+                    bounded(*patience, kv(channel).set_deadline(timed(set, *patience)))
+                        .await?
+                        .keys
+                        > 0,
+                )
+            }
+        }
     }
 
     /// Scans a range, with a pause between the messages.

@@ -7,11 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::future::{join_all, try_join_all};
 use nezha_api::v1::batch_operation::Operation;
-use nezha_api::v1::{self, KvServiceMethods};
+use nezha_api::v1::set_deadline_request::Keys;
+use nezha_api::v1::{self, KeyRange, KvServiceMethods, put_request};
 
 use super::kv::read_kind;
 use crate::call::CallKind;
-use crate::{Client, ClientError, Condition};
+use crate::{Client, ClientError, Condition, Expiry};
 
 /// Most requests that [`Client::put_many`] or [`Client::get_many`] has in flight at a time.
 const ROUND_KEYS_MAX: usize = 256;
@@ -20,13 +21,14 @@ const ROUND_BYTES_MAX: usize = 4 << 20;
 
 /// Puts and deletes for [`Client::batch_write`], which take effect together or not at all.
 ///
-/// A batch holds up to 128 operations (kvd's `--max-txn-ops`) and 64 MiB. A key that it puts must not be put
-/// again or deleted.
+/// A batch holds up to 128 operations (kvd's `--max-txn-ops`) and 64 MiB. A key that it puts, or whose expiry
+/// it sets, must not be changed by another of its operations.
 #[derive(Clone, Debug, Default)]
 #[must_use]
 pub struct WriteBatch {
     operations: Vec<Operation>,
-    ttl: Option<Duration>,
+    /// Applies to all puts.
+    expiry: Option<put_request::Expiry>,
 }
 
 impl WriteBatch {
@@ -46,7 +48,7 @@ impl WriteBatch {
             key: key.into(),
             value: value.into(),
             precondition: condition.to_proto(),
-            lease: 0,
+            ..v1::PutRequest::default()
         }));
         self
     }
@@ -76,23 +78,55 @@ impl WriteBatch {
         self
     }
 
-    /// Makes all keys that the batch puts expire together; see [`Client::put_with_ttl`].
-    pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.ttl = Some(ttl);
+    /// Adds the condition that `range` has exactly this number of keys.
+    pub fn check_count(mut self, range: KeyRange, keys: u64) -> Self {
+        let range = Some(range);
+        self.operations
+            .push(Operation::Count(v1::CountCheck { range, keys }));
         self
     }
 
-    fn puts(&self) -> impl Iterator<Item = &v1::PutRequest> {
-        self.operations.iter().filter_map(|operation| match operation {
-            Operation::Put(put) => Some(put),
-            _ => None,
-        })
+    /// Adds a delete of all keys in `range`.
+    pub fn delete_range(mut self, range: KeyRange) -> Self {
+        self.operations.push(Operation::DeleteRange(range));
+        self
     }
 
-    fn to_request(&self, lease: i64) -> v1::BatchWriteRequest {
+    /// Adds a [`Client::set_expiry`].
+    pub fn set_expiry(mut self, key: impl Into<Bytes>, expiry: Expiry) -> Self {
+        let request = expiry.to_request(Keys::Key(key.into()));
+        self.operations.push(Operation::SetDeadline(request));
+        self
+    }
+
+    /// Adds a [`Client::set_range_expiry`].
+    pub fn set_range_expiry(mut self, range: KeyRange, expiry: Expiry) -> Self {
+        let request = expiry.to_request(Keys::Range(range));
+        self.operations.push(Operation::SetDeadline(request));
+        self
+    }
+
+    /// Makes all keys that the batch puts expire after `ttl`; see [`Client::put_with_ttl`].
+    pub fn ttl(self, ttl: Duration) -> Self {
+        self.expiry(Expiry::After(ttl))
+    }
+
+    /// Sets when the keys that the batch puts expire.
+    pub fn expiry(mut self, expiry: Expiry) -> Self {
+        self.expiry = expiry.to_proto();
+        self
+    }
+
+    /// Lets the keys that the batch puts keep their deadlines or leases.
+    pub fn keep_expiry(mut self) -> Self {
+        self.expiry = Some(put_request::Expiry::KeepDeadline(true));
+        self
+    }
+
+    fn to_request(&self, lease: i64, expiry: Option<put_request::Expiry>) -> v1::BatchWriteRequest {
         let operations = self.operations.iter().cloned().map(|operation| {
             let operation = Some(match operation {
-                Operation::Put(put) => Operation::Put(v1::PutRequest { lease, ..put }),
+                Operation::Put(put) => Operation::Put(v1::PutRequest { lease, expiry, ..put }),
                 other => other,
             });
             v1::BatchOperation { operation }
@@ -113,6 +147,8 @@ pub struct BatchResult {
     pub succeeded: bool,
     /// Number of keys that existed and were deleted.
     pub deleted: u64,
+    /// Number of existing keys whose expiry was set.
+    pub deadlines_set: u64,
 }
 
 impl Client {
@@ -173,25 +209,39 @@ impl Client {
     /// # }
     /// ```
     pub async fn batch_write(&self, batch: WriteBatch) -> Result<BatchResult, ClientError> {
-        let write = |lease| {
-            self.call_kv(
-                CallKind::Write,
-                KvServiceMethods::BATCH_WRITE,
-                batch.to_request(lease),
-            )
-        };
-        let keys = batch.puts().count();
-        let (header, response) = match batch.ttl {
-            Some(ttl) if keys > 0 => {
-                let bytes = batch.puts().map(|put| put.key.len() + put.value.len()).sum();
-                self.write_with_ttl(ttl, keys, bytes, write).await?
+        let request = batch.to_request(0, batch.expiry);
+        match batch.expiry {
+            Some(put_request::Expiry::TtlMs(ttl_ms))
+                if request.needs_deadlines() && !self.has_deadlines().await? =>
+            {
+                let write = |lease| self.batch_write_with(batch.to_request(lease, None));
+                let ttl = Duration::from_millis(ttl_ms);
+                self.write_with_own_lease(ttl, write, |result| result.succeeded)
+                    .await
             }
-            _ => write(0).await?,
-        };
+            _ => self.batch_write_with(request).await,
+        }
+    }
+
+    /// Like [`Client::batch_write`], with all options of the call, such as a lease or a deadline for each
+    /// put.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Client::batch_write`]. A batch with deadlines, counts or ranges is refused with
+    /// `INVALID_STATE` below feature level 8.
+    pub async fn batch_write_with(&self, request: v1::BatchWriteRequest) -> Result<BatchResult, ClientError> {
+        if request.needs_deadlines() {
+            self.require_deadlines().await?;
+        }
+        let (header, response) = self
+            .call_kv(CallKind::Write, KvServiceMethods::BATCH_WRITE, request)
+            .await?;
         Ok(BatchResult {
             header,
             succeeded: response.succeeded,
             deleted: response.deleted,
+            deadlines_set: response.deadlines_set,
         })
     }
 

@@ -1,5 +1,3 @@
-use std::time::Duration;
-
 use bytes::Bytes;
 use nezha_api::v1::{self, Consistency, KeyMetadata, KvServiceMethods, ResponseHeader, precondition};
 
@@ -70,7 +68,8 @@ pub struct GetResult {
 pub struct VersionedValue {
     /// The value; empty if only metadata was requested.
     pub value: Bytes,
-    /// The revisions at which the key was created and last written, its write count, and its lease.
+    /// The revisions at which the key was created and last written, its write count, and its lease or
+    /// deadline.
     pub metadata: KeyMetadata,
 }
 
@@ -133,29 +132,6 @@ impl Client {
         self.put_with_lease(key, value, condition, 0).await
     }
 
-    /// Writes a key that expires `ttl` after this call.
-    ///
-    /// The key never expires early. Without a failover or overload, it is late by at most a tenth of `ttl` or
-    /// three seconds, whichever is longer. Keys with similar deadlines share a lease, so do not revoke or
-    /// renew the lease in a key's metadata, and use separate clients for keys that different users may write:
-    /// whoever may write all keys of a lease so far can shorten it for the later ones. For a conditional put,
-    /// see [`WriteBatch::ttl`](crate::WriteBatch::ttl).
-    ///
-    /// # Errors
-    ///
-    /// [`ClientError::Unavailable`], [`ClientError::Refused`] or [`ClientError::OutcomeUnknown`], as for all
-    /// [writes](ClientError#writes).
-    pub async fn put_with_ttl(
-        &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-        ttl: Duration,
-    ) -> Result<PutResult, ClientError> {
-        let (key, value): (Bytes, Bytes) = (key.into(), value.into());
-        let put = |lease| self.put_with_lease(key.clone(), value.clone(), Condition::None, lease);
-        self.write_with_ttl(ttl, 1, key.len() + value.len(), put).await
-    }
-
     /// Writes a key that is deleted when `lease` expires or is revoked; see [`Client::lease_grant`].
     ///
     /// # Errors
@@ -175,7 +151,12 @@ impl Client {
             value: value.into(),
             precondition: condition.to_proto(),
             lease,
+            expiry: None,
         };
+        self.send_put(request).await
+    }
+
+    pub(crate) async fn send_put(&self, request: v1::PutRequest) -> Result<PutResult, ClientError> {
         let (header, response) = self.call(CallKind::Write, request.value.len(), request).await?;
         Ok(PutResult {
             header,
@@ -356,6 +337,8 @@ has_header!(
     BatchGetResponse,
     BatchWriteResponse,
     DeleteRangeResponse,
+    SetDeadlineResponse,
+    GetTimeResponse,
     ScanResponse,
     GetPositionResponse,
     ReadSnapshotResponse,

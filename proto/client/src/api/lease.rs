@@ -1,17 +1,11 @@
-use std::sync::atomic::Ordering;
-use std::time::Duration;
-
-use nezha_api::errors::Reason;
 use nezha_api::etcd::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse,
 };
 use nezha_api::v1::LeaseServiceMethods;
-use tokio::time::Instant;
 
 use crate::call::CallKind;
-use crate::shared_leases::SharedLease;
-use crate::{Client, ClientError, EndpointFailure, FailureKind};
+use crate::{Client, ClientError};
 
 /// Leases make keys expire: when a lease expires or is revoked, the server deletes its keys. See
 /// [`Client::put_with_lease`], or [`Client::put_with_ttl`] if you need no renewal.
@@ -94,58 +88,5 @@ impl Client {
             .call_unary(CallKind::Read, LeaseServiceMethods::LIST, LeaseLeasesRequest {})
             .await?;
         Ok(response.leases.into_iter().map(|lease| lease.id).collect())
-    }
-
-    /// Runs `write` with a shared lease that lasts for `ttl`. It attaches `keys` keys of `bytes` bytes.
-    pub(crate) async fn write_with_ttl<T, F: Future<Output = Result<T, ClientError>>>(
-        &self,
-        ttl: Duration,
-        keys: usize,
-        bytes: usize,
-        write: impl Fn(i64) -> F,
-    ) -> Result<T, ClientError> {
-        let leases = &self.inner.shared_leases;
-        let called = Instant::now();
-        let mut may_repeat = true;
-        loop {
-            let lease = leases.join(ttl.saturating_sub(called.elapsed()), keys, bytes);
-            let id = lease.id.get_or_try_init(|| self.grant_shared(&lease)).await?;
-            let result = write(*id).await;
-            let is_lease_at_fault = match result.as_ref().map_err(ClientError::reason) {
-                Ok(_) => {
-                    lease.is_used.store(true, Ordering::Relaxed);
-                    false
-                }
-                // Somebody has revoked it, or it has expired during a slow write.
-                Err(Some(Reason::LeaseNotFound)) => true,
-                // Joining a lease needs the permission for all of its keys, and the user may have lost one.
-                Err(Some(Reason::PermissionDenied)) => lease.is_used.load(Ordering::Relaxed),
-                Err(_) => false,
-            };
-            if is_lease_at_fault {
-                leases.forget(&lease);
-                if std::mem::take(&mut may_repeat) {
-                    continue;
-                }
-            }
-            return result;
-        }
-    }
-
-    async fn grant_shared(&self, lease: &SharedLease) -> Result<i64, ClientError> {
-        match self.lease_grant(lease.grant_seconds(), 0).await {
-            Ok(granted) => Ok(granted.id),
-            // The caller's write was never sent, so its outcome is known. An unused lease just expires.
-            Err(ClientError::OutcomeUnknown { endpoint, cause }) => {
-                let kind = FailureKind::TimedOut;
-                let failures = vec![EndpointFailure {
-                    endpoint,
-                    kind,
-                    cause,
-                }];
-                Err(ClientError::Unavailable { failures })
-            }
-            Err(error) => Err(error),
-        }
     }
 }

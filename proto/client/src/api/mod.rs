@@ -4,6 +4,7 @@ pub(crate) mod auth;
 pub(crate) mod backup;
 pub(crate) mod batch;
 pub(crate) mod cluster;
+pub(crate) mod expiry;
 pub(crate) mod history;
 mod import;
 pub(crate) mod kv;

@@ -202,7 +202,7 @@ impl Transaction {
         Ok(read.value)
     }
 
-    /// Buffers a put, without a lease, to be applied at the commit.
+    /// Buffers a put, without a lease or a deadline, to be applied at the commit.
     pub fn put(&mut self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.writes.insert(key.into(), Some(value.into()));
     }

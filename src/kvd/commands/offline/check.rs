@@ -8,6 +8,7 @@ use nezha_vlog::format::{FrameKind, segment_path};
 use nezha_vlog::inspect::{self, Item};
 use nezha_vlog::{LogId, SegmentId};
 
+use super::check_deadlines::check_deadlines;
 use super::check_history::check_history;
 use super::records::Records;
 use super::{CheckReport, HistoryReport, IndexReport, LogReport, OfflineError, StoppedNode, ValuesReport};
@@ -240,6 +241,7 @@ fn check_index(
     let checked = scanned
         .and_then(|()| check_history(stopped.index.as_ref(), &mut records, &mut live, report))
         .and_then(|()| stopped.index.with_view(|view| check_system(view, report))?)
+        .and_then(|()| stopped.index.with_view(|view| check_deadlines(view, report))?)
         .and_then(|()| stopped.index.verify(b"", &mut |_, _| {}));
     match checked {
         Ok(()) => compare_counts(&state, &found, &live, &stopped.index.live_bytes(), dir, report),

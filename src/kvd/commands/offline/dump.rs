@@ -195,6 +195,7 @@ enum Line {
         mod_revision: u64,
         version: u64,
         lease: i64,
+        deadline_ms: u64,
     },
     Row(RowText),
     History {
@@ -329,11 +330,18 @@ impl fmt::Display for Line {
                 mod_revision,
                 version,
                 lease,
-            } => write!(
-                f,
-                "             \"{key}\" {value_bytes} bytes {location}, created {create_revision}, modified \
-                 {mod_revision}, version {version}, lease {lease:x}"
-            ),
+                deadline_ms,
+            } => {
+                write!(
+                    f,
+                    "             \"{key}\" {value_bytes} bytes {location}, created {create_revision}, \
+                     modified {mod_revision}, version {version}, lease {lease:x}"
+                )?;
+                match deadline_ms {
+                    0 => Ok(()),
+                    _ => write!(f, ", deadline {deadline_ms} ms"),
+                }
+            }
         }
     }
 }
@@ -468,6 +476,7 @@ fn index_line(item: ScanItem) -> Line {
             mod_revision: entry.mod_revision,
             version: entry.version,
             lease: entry.lease,
+            deadline_ms: entry.deadline_ms,
             location: match &entry.location {
                 ValueLocation::At(at) => format!("in {} at {}", at.segment, at.offset),
                 ValueLocation::Inline(value) => format!("inline, crc32 {:08x}", crc32fast::hash(value)),

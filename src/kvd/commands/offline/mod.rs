@@ -2,6 +2,7 @@
 //! read-only, while `kvd recover` turns them into a new cluster.
 
 mod check;
+mod check_deadlines;
 mod check_history;
 mod dump;
 mod records;

@@ -47,6 +47,7 @@ fn install_snapshot(store: &Store) {
             mod_revision: 50,
             version: 1,
             lease: 0,
+            deadline_ms: 0,
             log_index: 50,
         };
         set.entries.push((format!("a-{number:02}").into(), Some(entry)));

@@ -19,6 +19,7 @@ use tonic::Status;
 use super::failure::Failure;
 use super::state::{Links, Probe};
 use crate::leadership::contact::LeaderContact;
+use crate::majority_clock::MajorityClock;
 use crate::network::connections::{ConnectionClass, Connections};
 use crate::network::identity::PeerIdentity;
 use crate::network::read_calls::ReadCalls;
@@ -36,6 +37,7 @@ pub(crate) struct LinkMonitor {
     pub(in crate::network) read_calls: Arc<ReadCalls>,
     pub(in crate::network) contact: LeaderContact,
     pub(in crate::network) links: Links,
+    pub(in crate::network) clock: Arc<MajorityClock>,
 }
 
 /// The state of Raft that decides which members this one probes.
@@ -61,6 +63,7 @@ impl LinkMonitor {
                 }
             }
             probes.retain(|(id, addr), _| targets.get(id) == Some(addr));
+            self.clock.set_voters(membership.voter_ids().collect());
             self.links.set_targets(membership, is_leader, &targets);
             for target in targets {
                 probes
@@ -146,6 +149,7 @@ impl LinkMonitor {
             match timeout(silence, &mut call).await {
                 Ok(Ok(member)) => {
                     self.links.record_response(probe, &member, sent.elapsed());
+                    self.clock.record(id, member.clock_ms, sent);
                     return true;
                 }
                 Ok(Err(status)) => {

@@ -9,11 +9,11 @@ use nezha_api::log::request::Request;
 use nezha_api::v1::{self, RevisionAtRequest, RevisionAtResponse, VersionsRequest, VersionsResponse};
 use nezha_connection::memory::{Admitted, Reply};
 use nezha_store::history::{HistoryReader, KeyVersion};
+use nezha_store::index::IndexEntry;
 use nezha_store::index::{IndexError, IndexView};
 use nezha_store::txn::check_revision;
 use nezha_store::{SuperVersion, command};
 
-use super::read::metadata;
 use super::{KvHandler, validate};
 use crate::gate::call_context::CallContext;
 use crate::gate::refusal::refusal_error;
@@ -107,7 +107,7 @@ fn version_message(version: &KeyVersion) -> v1::KeyVersion {
     v1::KeyVersion {
         revision: version.revision,
         time_ms: version.time_ms.unwrap_or(0),
-        metadata: version.entry.as_ref().map(metadata),
+        metadata: version.entry.as_ref().map(IndexEntry::key_metadata),
         value_bytes: version
             .entry
             .as_ref()

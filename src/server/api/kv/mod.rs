@@ -1,6 +1,7 @@
 //! Gets, scans, puts and deletes of `nezha.v1`, for unary calls and pipelines.
 
 mod children;
+mod deadline;
 mod history;
 mod import;
 mod index_lookups;
@@ -14,6 +15,7 @@ mod write;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nezha_raft::MajorityClock;
 use nezha_store::StoreReader;
 
 use super::proposer::Proposer;
@@ -31,6 +33,7 @@ pub struct KvHandler {
     pub(super) proposer: Arc<Proposer>,
     pub(super) readers: Arc<Readers>,
     pub(super) token_keys: Arc<TokenKeys>,
+    pub(super) clock: Arc<MajorityClock>,
     pub(super) index_lookups: IndexLookups,
     /// Maximum value size in bytes.
     pub value_bytes_max: u64,

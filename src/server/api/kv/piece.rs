@@ -28,7 +28,7 @@ impl RowFormat {
         let value_len = entry.original_len();
         let other_fields_len = match self {
             RowFormat::Etcd => pair.encoded_len(),
-            RowFormat::Native => to_row(pair, value_len as u64).encoded_len(),
+            RowFormat::Native => to_row(pair, entry.key_metadata()).encoded_len(),
         };
         // Protobuf omits an empty value.
         let value_field_len = if has_value && value_len > 0 {
@@ -70,7 +70,7 @@ impl Piece {
     /// Appends the next row of `cursor`. Returns false if there is none, or if it does not fit.
     pub fn add_row(&mut self, cursor: &mut Cursor, tier: ReadTier<'_>) -> Result<bool, StoreError> {
         let bytes_max = if self.rows == 0 { u64::MAX } else { self.bytes_left };
-        let Some((pair, value_bytes)) = cursor.next_row(bytes_max, tier)? else {
+        let Some((pair, metadata)) = cursor.next_row(bytes_max, tier)? else {
             return Ok(false);
         };
         let bytes = (pair.key.len() + pair.value.len()) as u64 + ROW_OVERHEAD_BYTES;
@@ -80,21 +80,13 @@ impl Piece {
         self.value_len_max = self.value_len_max.max(pair.value.len());
         match self.format {
             RowFormat::Etcd => self.encoder.field(ROWS_FIELD, pair),
-            RowFormat::Native => self.encoder.field(ROWS_FIELD, to_row(pair, value_bytes)),
+            RowFormat::Native => self.encoder.field(ROWS_FIELD, to_row(pair, metadata)),
         }
         Ok(true)
     }
 }
 
-/// Converts a key to its `nezha.v1` form. `value_bytes` is the size of its value, even if that was not read.
-fn to_row(pair: KeyValue, value_bytes: u64) -> Row {
-    let metadata = KeyMetadata {
-        create_revision: pair.create_revision.cast_unsigned(),
-        mod_revision: pair.mod_revision.cast_unsigned(),
-        version: pair.version.cast_unsigned(),
-        lease: pair.lease,
-        value_bytes: Some(value_bytes),
-    };
+fn to_row(pair: KeyValue, metadata: KeyMetadata) -> Row {
     Row {
         key: pair.key,
         value: pair.value,

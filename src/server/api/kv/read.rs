@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use nezha_api::errors::{self, CallError};
-use nezha_api::v1::{GetRequest, GetResponse, KeyMetadata};
+use nezha_api::v1::{GetRequest, GetResponse};
 use nezha_connection::memory::{Admitted, Permit, Purpose, Reply, UNCOUNTED_BYTES_MAX};
 use nezha_store::SuperVersion;
 use nezha_store::history::HistoryReader;
@@ -15,17 +15,6 @@ use super::index_lookups::Lookup;
 use super::{KvHandler, validate};
 use crate::api::readers::revoked_error;
 use crate::gate::call_context::CallContext;
-
-/// Returns the metadata of a key.
-pub fn metadata(entry: &IndexEntry) -> KeyMetadata {
-    KeyMetadata {
-        create_revision: entry.create_revision,
-        mod_revision: entry.mod_revision,
-        version: entry.version,
-        lease: entry.lease,
-        value_bytes: Some(entry.original_len() as u64),
-    }
-}
 
 /// The result of [`KvHandler::read_key`].
 #[derive(Debug)]
@@ -47,7 +36,7 @@ impl KeyRead {
             header: None,
             found: self.entry.is_some(),
             value: self.value,
-            metadata: self.entry.as_ref().map(metadata),
+            metadata: self.entry.as_ref().map(IndexEntry::key_metadata),
         };
         Admitted(response, self.permit)
     }

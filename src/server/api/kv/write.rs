@@ -2,12 +2,15 @@
 
 use nezha_api::errors::CallError;
 use nezha_api::v1::{DeleteRequest, DeleteResponse, PutRequest, PutResponse, ResponseHeader};
+use nezha_connection::memory::Reply;
 use nezha_store::command::{self, WriteResult};
 use nezha_store::txn::CommandResult;
 use nezha_vlog::Command;
 
 use super::{KvHandler, validate};
+use crate::gate::Gate;
 use crate::gate::call_context::CallContext;
+use crate::gate::methods::PUT;
 
 /// Creates the response to a put.
 pub fn put_response(header: Option<ResponseHeader>, result: &CommandResult) -> PutResponse {
@@ -37,11 +40,12 @@ impl KvHandler {
         validate::key(&put.key)?;
         validate::value(&put.value, self.value_bytes_max)?;
         let precondition = validate::precondition(put.precondition.as_ref())?;
-        Ok(command::put(
+        let options = self.put_options(&put, put.expiry.and_then(|_| self.clock.now()))?;
+        Ok(command::put_with(
             call.author(),
             put.key,
             put.value,
-            put.lease,
+            options,
             precondition,
         ))
     }
@@ -53,8 +57,24 @@ impl KvHandler {
         Ok(command::delete(call.author(), &delete.key, precondition))
     }
 
+    /// Passes a put through `gate`, which runs it here or at the leader.
+    pub(crate) async fn serve_put(
+        &self,
+        gate: &Gate,
+        put: PutRequest,
+        call: CallContext,
+    ) -> Reply<PutResponse> {
+        if put.expiry.is_some() {
+            self.require_deadlines(&call).await?;
+        }
+        gate.serve(&PUT, put, call, |put, call| self.put(put, call)).await
+    }
+
     /// Writes one key if its precondition holds. Returns after apply.
-    pub async fn put(&self, put: PutRequest, call: CallContext) -> Result<PutResponse, CallError> {
+    async fn put(&self, put: PutRequest, call: CallContext) -> Result<PutResponse, CallError> {
+        if self.lacks_time_for(&put) {
+            self.wait_for_time(&call).await?;
+        }
         let command = self.put_command(put, &call)?;
         let result = self.proposer.write(command, call).await?;
         Ok(put_response(

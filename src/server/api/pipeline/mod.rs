@@ -131,6 +131,7 @@ impl Reader {
         call.account.add(Count::Operations, 1);
         call.write_id = request.write_id.map(|id| WriteId { member: 0, ..id });
         let (path, authorization) = match &request.operation {
+            Some(Operation::Put(put)) if self.kv.lacks_time_for(put) => (PUT.row.paths[0], None),
             Some(Operation::Put(put)) => self.try_admit(PUT.with(put), &mut call),
             Some(Operation::Delete(delete)) => self.try_admit(DELETE.with(delete), &mut call),
             Some(Operation::Get(get)) if get.revision == 0 => self.try_admit(GET.with(get), &mut call),
@@ -255,8 +256,7 @@ async fn serve_unary(
     let revision = |header: Option<ResponseHeader>| header.map_or(0, |header| header.revision);
     Ok(match operation {
         Some(Operation::Put(put)) => {
-            let handler = |put, call| kv.put(put, call);
-            let Admitted(mut put, permit) = gate.serve(&PUT, put, call, handler).await?;
+            let Admitted(mut put, permit) = kv.serve_put(gate, put, call).await?;
             Admitted((revision(put.header.take()), Outcome::Put(put)), permit)
         }
         Some(Operation::Delete(delete)) => {

@@ -242,6 +242,11 @@ impl Proposer {
         Some(refusal_error(Refusal::Alarm(alarm)))
     }
 
+    /// Returns the feature level that this member has applied.
+    pub(crate) fn feature_level(&self) -> u32 {
+        self.raft.feature_level()
+    }
+
     /// Whether writes are rejected now for lack of space.
     pub(crate) fn lacks_space(&self) -> bool {
         self.write_controller.write_stall_cause().is_some()
@@ -253,15 +258,17 @@ impl Proposer {
     /// admission; the error of an active alarm; NOT_LEADER; TIMED_OUT.
     async fn space_for(&self, command: &Command, call: &CallContext) -> Result<PendingWrite, CallError> {
         let until = self.admission_deadline(call);
+        let mut size = WriteSize::of(command);
+        size.index_bytes += call.range_index_bytes;
+        let user = match call.range_index_bytes {
+            0 => space_user(command),
+            _ => SpaceUser::Put,
+        };
         let admit = async || {
-            let size = WriteSize::of(command);
-            let admitted = self
-                .write_controller
-                .admit(size, space_user(command), until)
-                .await;
+            let admitted = self.write_controller.admit(size, user, until).await;
             admitted.map_err(|cause| self.no_space(cause))
         };
-        if !command.has_puts() {
+        if user != SpaceUser::Put {
             return admit().await;
         }
         // Apply would refuse the write, but its values would still fill the log.

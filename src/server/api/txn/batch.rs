@@ -1,30 +1,31 @@
-//! Translates the multi-key calls of `KvService` into transactions, and their results back.
-//!
-//! The member that receives a call translates it, so the leader only ever sees an ordinary transaction, and
-//! may be of a version that lacks these calls.
+//! Serves the multi-key calls of `KvService` as transactions, and translates their results back.
 
-use std::ops::Bound;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use nezha_api::errors::{self, CallError};
 use nezha_api::etcd::request_op::Request as TxnOperation;
 use nezha_api::etcd::response_op::Response as OperationResponse;
-use nezha_api::etcd::{self, Compare, RangeRequest, RequestOp, TxnRequest, TxnResponse};
+use nezha_api::etcd::{RangeRequest, RequestOp, TxnRequest, TxnResponse};
 use nezha_api::v1::batch_operation::Operation;
 use nezha_api::v1::{
-    BatchGetRequest, BatchGetResponse, BatchWriteRequest, BatchWriteResponse, DeleteRangeRequest,
-    DeleteRangeResponse, ResponseHeader, ScanRequest,
+    BatchGetRequest, BatchGetResponse, BatchOperation, BatchWriteRequest, BatchWriteResponse,
+    DeleteRangeRequest, DeleteRangeResponse, KeyRange, ResponseHeader, SetDeadlineRequest,
+    SetDeadlineResponse,
 };
+use nezha_api::{DELETED_KEYS_MAX, log};
+use nezha_connection::memory::Purpose;
+use nezha_store::txn::{self, CommandResult, OperationResult, PreparedTxn, RangeMemory};
+use nezha_store::{StoreError, WriteSize};
 
+use super::batch_txn::BatchTxn;
 use super::layout::ResponseType;
-use super::{TxnHandler, TxnReply, unconditional_txn};
+use super::{Failure, TxnHandler, TxnReply, admit_lists, unconditional_txn};
 use crate::api::kv::validate;
+use crate::api::readers::Steps;
 use crate::gate::call_context::CallContext;
-use crate::gate::key_ranges::scan_range;
-
-/// In etcd's ranges, one zero byte is the first possible key, and as an end it sets no bound.
-const UNBOUNDED: Bytes = Bytes::from_static(b"\0");
+use crate::gate::key_ranges::etcd_range;
+use crate::gate::refusal::refusal_error;
 
 impl TxnHandler {
     /// Reads several keys at one revision. Streams a large response.
@@ -52,41 +53,115 @@ impl TxnHandler {
         self.respond(txn, response_type, call).await
     }
 
-    /// Returns the transaction that applies a batch if all of its preconditions hold.
-    pub(crate) fn batch_write_txn(&self, batch: BatchWriteRequest) -> Result<TxnRequest, CallError> {
-        self.check_batch_len("operations", batch.operations.len())?;
-        let mut txn = TxnRequest::default();
-        for operation in batch.operations {
-            let (key, precondition, write) = match operation.operation {
-                Some(Operation::Put(put)) => {
-                    let request = Some(TxnOperation::RequestPut(etcd::PutRequest {
-                        key: put.key.clone(),
-                        value: put.value,
-                        lease: put.lease,
-                        ..etcd::PutRequest::default()
-                    }));
-                    (put.key, put.precondition, Some(RequestOp { request }))
-                }
-                Some(Operation::Delete(delete)) => {
-                    let write = RequestOp::delete_range(delete.key.clone(), Bytes::new());
-                    (delete.key, delete.precondition, Some(write))
-                }
-                // The default is invalid, so a check without a precondition is refused.
-                Some(Operation::Check(check)) => {
-                    (check.key, Some(check.precondition.unwrap_or_default()), None)
-                }
-                None => {
-                    let text = "is not set, or unknown to this version";
-                    return Err(errors::invalid_request("operation", text));
-                }
-            };
-            validate::key(&key)?;
-            let revision = validate::precondition(precondition.as_ref())?;
-            txn.compare
-                .extend(revision.map(|revision| Compare::mod_revision_is(key, revision)));
-            txn.success.extend(write);
+    /// Applies a batch if all of its preconditions hold. Only a batch that writes needs the leader.
+    pub(crate) async fn batch_write(
+        self: &Arc<Self>,
+        request: BatchWriteRequest,
+        call: CallContext,
+    ) -> Result<BatchWriteResponse, CallError> {
+        let result = self.run_batch(request, call).await?;
+        Ok(batch_response(self.responder.header(result.revision), &result))
+    }
+
+    /// Serves `SetDeadline` as a batch with one operation.
+    pub(crate) async fn set_deadline(
+        self: &Arc<Self>,
+        request: SetDeadlineRequest,
+        call: CallContext,
+    ) -> Result<SetDeadlineResponse, CallError> {
+        let operation = Some(Operation::SetDeadline(request));
+        let operations = vec![BatchOperation { operation }];
+        let result = self.run_batch(BatchWriteRequest { operations }, call).await?;
+        Ok(set_deadline_response(
+            self.responder.header(result.revision),
+            &result,
+        ))
+    }
+
+    async fn run_batch(
+        self: &Arc<Self>,
+        request: BatchWriteRequest,
+        mut call: CallContext,
+    ) -> Result<CommandResult, CallError> {
+        if request.needs_deadlines() {
+            self.kv.wait_for_time(&call).await?;
         }
-        Ok(txn)
+        let batch = self.translate_batch(request)?;
+        let _lists = admit_lists(&batch.txn, &call)?;
+        super::validate::txn(&batch.txn, self.max_txn_ops)?;
+        super::validate::sizes(&batch.txn, self.value_bytes_max)?;
+        self.prefetch_index(&batch.txn, &call).await?;
+        if batch.only_reads() {
+            return self.check_batch(batch, &call).await;
+        }
+        let ranges = batch.deadline_ranges();
+        if let cost @ 1.. = super::write_cost(&batch.txn).max((!ranges.is_empty()).into()) {
+            self.proposer.admit_range_write(cost, &mut call).await?;
+        }
+        if !ranges.is_empty() {
+            call.range_index_bytes = self.measure_ranges(ranges, &call).await?;
+        }
+        let prepared = self.prepare_batch(batch)?;
+        self.propose_txn(prepared, &call).await?.map_err(refusal_error)
+    }
+
+    /// Validates the operations of a batch, and returns them as a transaction.
+    pub(crate) fn translate_batch(&self, request: BatchWriteRequest) -> Result<BatchTxn, CallError> {
+        self.check_batch_len("operations", request.operations.len())?;
+        BatchTxn::of(request, &self.kv, self.kv.clock.now())
+    }
+
+    fn prepare_batch(&self, batch: BatchTxn) -> Result<PreparedTxn, CallError> {
+        let prepared = batch.prepare(&self.store.super_version());
+        prepared.map_err(|error| self.call_error(error.into()))
+    }
+
+    /// Evaluates a batch that has only preconditions.
+    async fn check_batch(&self, batch: BatchTxn, call: &CallContext) -> Result<CommandResult, CallError> {
+        self.readiness.read_point(false, call).await?;
+        let checks = self.prepare_batch(batch)?.txn;
+        let counts = self.counts.clone();
+        let mut steps = Steps::pooled(&self.readers);
+        let read = self.with_memory(Purpose::Keys, &mut steps, call, move |files, grow, tier| {
+            let read = txn::read(&checks, files, &counts, RangeMemory::growing(grow), tier);
+            read.map_err(Failure::Range)?.map_err(Failure::Refused)
+        });
+        read.await?.0.map_err(|failure| self.call_error(failure))
+    }
+
+    /// Returns the disk space that the index needs for new deadlines in `ranges`. A few bytes in the log can
+    /// rewrite a million index entries.
+    async fn measure_ranges(
+        &self,
+        ranges: Vec<log::SetDeadline>,
+        call: &CallContext,
+    ) -> Result<u64, CallError> {
+        let store = self.store.clone();
+        let measured = self.readers.run_cancelable(call, move |is_canceled| {
+            let index = store.index();
+            let view = index.view()?;
+            let mut keys = 0;
+            let mut bytes = 0;
+            for set in ranges {
+                view.scan(&txn::key_range(&set.key, &set.range_end), &mut |key, _| {
+                    keys += 1;
+                    bytes += WriteSize::index_bytes_of(&key);
+                    if keys > DELETED_KEYS_MAX || is_canceled() {
+                        ControlFlow::Break(())
+                    } else {
+                        ControlFlow::Continue(())
+                    }
+                })?;
+            }
+            Ok::<_, StoreError>((keys, bytes))
+        });
+        match measured
+            .await?
+            .map_err(|error| self.responder.store_error(&error))?
+        {
+            (keys, _) if keys > DELETED_KEYS_MAX => Err(refusal_error(txn::Refusal::TooManyKeys)),
+            (_, bytes) => Ok(bytes),
+        }
     }
 
     /// Checks the length of a request's list, before a translation multiplies its memory.
@@ -102,36 +177,44 @@ impl TxnHandler {
 
 /// Returns the transaction that deletes a prefix or a range.
 pub(crate) fn delete_range_txn(request: DeleteRangeRequest) -> Result<TxnRequest, CallError> {
-    if request == DeleteRangeRequest::default() {
-        let text = "is empty, and so are start and end; to delete ALL keys, set start to one zero byte";
-        return Err(errors::invalid_range("prefix", text));
-    }
-    if request.end == UNBOUNDED {
-        // The transaction would read this end as no bound at all.
-        return Err(errors::invalid_range(
-            "end",
-            "is the first possible key, so the range is empty",
-        ));
-    }
-    let range = scan_range(&ScanRequest {
-        prefix: request.prefix,
-        start: request.start,
-        end: request.end,
-        ..ScanRequest::default()
-    })?;
-    let [start, end] = [range.start, range.end].map(|bound| match bound {
-        Bound::Included(key) | Bound::Excluded(key) => key,
-        Bound::Unbounded => UNBOUNDED,
-    });
+    let DeleteRangeRequest { prefix, start, end } = request;
+    let (start, end) = etcd_range(&KeyRange { prefix, start, end })?;
     Ok(TxnRequest::when([], [RequestOp::delete_range(start, end)]))
 }
 
-/// Converts the response to a [`TxnHandler::batch_write_txn`].
+/// Creates the response to a batch.
+pub(super) fn batch_response(header: ResponseHeader, result: &CommandResult) -> BatchWriteResponse {
+    let mut response = BatchWriteResponse {
+        header: Some(header),
+        succeeded: result.txn.succeeded,
+        ..BatchWriteResponse::default()
+    };
+    for operation in &result.txn.operations {
+        match operation {
+            OperationResult::DeleteRange { deleted, .. } => response.deleted += deleted,
+            OperationResult::SetDeadline { keys } => response.deadlines_set += keys,
+            OperationResult::Put { .. } | OperationResult::Range { .. } | OperationResult::Txn(_) => {}
+        }
+    }
+    response
+}
+
+/// Creates the response to a `SetDeadline`.
+pub(super) fn set_deadline_response(header: ResponseHeader, result: &CommandResult) -> SetDeadlineResponse {
+    let batch = batch_response(header, result);
+    SetDeadlineResponse {
+        header: batch.header,
+        keys: batch.deadlines_set,
+    }
+}
+
+/// Converts the response to a batch that was sent as a transaction.
 pub(crate) fn batch_write_response(header: ResponseHeader, txn: &TxnResponse) -> BatchWriteResponse {
     BatchWriteResponse {
         header: Some(header),
         succeeded: txn.succeeded,
         deleted: count_deleted(txn),
+        deadlines_set: 0,
     }
 }
 

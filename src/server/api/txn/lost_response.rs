@@ -11,7 +11,7 @@ use nezha_connection::memory::{Admitted, Purpose, Reply};
 use nezha_store::txn::{DetachedResult, RangeMemory};
 use prost::Message;
 
-use super::batch::{batch_write_response, delete_range_response};
+use super::batch::{batch_response, delete_range_response, set_deadline_response};
 use super::{Failure, TxnHandler};
 use crate::api::kv::{delete_response, put_response};
 use crate::api::readers::Steps;
@@ -32,16 +32,17 @@ impl ResponseBuilder for TxnHandler {
                 ResponseKind::EtcdPut
                     | ResponseKind::DeleteRange
                     | ResponseKind::Txn
-                    | ResponseKind::BatchWrite
                     | ResponseKind::KvDeleteRange
             ) {
                 return self.encode_txn(kind, detached, call).await;
             }
             let result = detached.to_result();
-            let header = Some(self.responder.header(result.revision));
+            let header = self.responder.header(result.revision);
             let response = match kind {
-                ResponseKind::Put => put_response(header, &result).encode_to_vec(),
-                ResponseKind::Delete => delete_response(header, &result).encode_to_vec(),
+                ResponseKind::Put => put_response(Some(header), &result).encode_to_vec(),
+                ResponseKind::Delete => delete_response(Some(header), &result).encode_to_vec(),
+                ResponseKind::BatchWrite => batch_response(header, &result).encode_to_vec(),
+                ResponseKind::SetDeadline => set_deadline_response(header, &result).encode_to_vec(),
                 // Without a lease, this message has only a header.
                 _ => {
                     let header = Some(self.responder.etcd_header(result.revision));
@@ -92,7 +93,6 @@ impl TxnHandler {
                 DeleteRangeResponse { header, ..delete }.encode_to_vec()
             }
             (ResponseKind::Txn, _) => txn.encode_to_vec(),
-            (ResponseKind::BatchWrite, _) => batch_write_response(kv_header, &txn).encode_to_vec(),
             (ResponseKind::KvDeleteRange, _) => delete_range_response(kv_header, &txn).encode_to_vec(),
             _ => {
                 return Err(errors::invalid_request(

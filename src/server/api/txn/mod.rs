@@ -4,6 +4,7 @@
 //! This module validates requests, bounds their memory and builds the responses; `store/txn/` evaluates them.
 
 pub(crate) mod batch;
+mod batch_txn;
 mod layout;
 mod lost_response;
 mod prefetch;
@@ -145,6 +146,11 @@ fn count_items(txn: &TxnRequest) -> usize {
     txn.compare.len() + counts.sum::<usize>()
 }
 
+/// Returns the cost of applying a transaction, for [`Proposer::admit_range_write`]; 0 if it is cheap.
+fn write_cost(txn: &TxnRequest) -> usize {
+    validate::range_overlap(txn).max(count_items(txn) / ITEMS_PER_SLOT)
+}
+
 /// Why a transaction has failed.
 enum Failure {
     Refused(Refusal),
@@ -224,7 +230,7 @@ impl TxnHandler {
         validate::sizes(&request, self.value_bytes_max)?;
         self.prefetch_index(&request, &call).await?;
         let permit = self.admit_ranges(&request, &call).await?;
-        if let cost @ 1.. = validate::range_overlap(&request).max(count_items(&request) / ITEMS_PER_SLOT) {
+        if let cost @ 1.. = write_cost(&request) {
             self.proposer.admit_range_write(cost, &mut call).await?;
         }
         let result = self.write_txn(request, &call).await?;

@@ -48,6 +48,7 @@ impl ResponseSize {
                         self.add(&selected.pairs, *keys_only);
                     }
                 }
+                OperationResult::SetDeadline { .. } => {}
                 OperationResult::Txn(nested) => self.add_txn(nested),
             }
         }
@@ -181,6 +182,8 @@ impl TxnHandler {
                         count: selected.count.cast_signed(),
                     })
                 }
+                // Only a batch has this operation, and its response is not built here.
+                OperationResult::SetDeadline { .. } => continue,
                 OperationResult::Txn(nested) => OperationResponse::ResponseTxn(TxnResponse {
                     header: Some(ResponseHeader::default()),
                     ..self.convert_operations(nested, super_version, gets)?

@@ -25,7 +25,8 @@ use super::error::{DataDirError, io_error};
 /// Index bytes that a written key may cause besides copies of the key: its entry with an inline value, and
 /// the replaced entry in the history.
 const INDEX_BYTES_PER_KEY: u64 = 320;
-/// The index may store a written key three times: in its entry, in the history, and for its lease.
+/// The index may store a written key three times: in its entry, in the history, and for its lease or its
+/// deadline.
 const KEY_COPIES: u64 = 3;
 
 /// The disk space that a write needs, in bytes.
@@ -40,11 +41,15 @@ pub struct WriteSize {
 impl WriteSize {
     /// Returns the size of a command that is not proposed yet.
     pub fn of(command: &Command) -> WriteSize {
-        let index_bytes = |key: &[u8]| KEY_COPIES * key.len() as u64 + INDEX_BYTES_PER_KEY;
         WriteSize {
             log_bytes: command.size(),
-            index_bytes: command.unsealed_keys().map(index_bytes).sum(),
+            index_bytes: command.unsealed_keys().map(WriteSize::index_bytes_of).sum(),
         }
+    }
+
+    /// Returns the share of one written key in [`WriteSize::index_bytes`].
+    pub fn index_bytes_of(key: &[u8]) -> u64 {
+        KEY_COPIES * key.len() as u64 + INDEX_BYTES_PER_KEY
     }
 
     /// Returns the sum of both parts.

@@ -21,6 +21,7 @@ fn at() -> IndexEntry {
         mod_revision: 7,
         version: 2,
         lease: 17,
+        deadline_ms: 0,
         log_index: 9,
     }
 }
@@ -42,6 +43,7 @@ fn inline() -> IndexEntry {
         mod_revision: 1,
         version: 1,
         lease: 0,
+        deadline_ms: 0,
         log_index: 2,
     }
 }
@@ -84,6 +86,12 @@ fn golden_bytes() {
     assert_eq!(hex(&encode_entry(&at())), "2405070209110382028b14");
     assert_eq!(hex(&encode_entry(&compressed())), "2c05070209110382028b14808001");
     assert_eq!(hex(&encode_entry(&inline())), "2101010102616263");
+    let expiring = IndexEntry {
+        deadline_ms: 0x0102,
+        ..inline()
+    };
+    assert_eq!(hex(&encode_entry(&expiring)), "31010101028202616263");
+    assert_eq!(decode_entry(&encode_entry(&expiring)), Ok(expiring));
     assert_eq!(hex(&system_key(b"\x02k")), "03026b");
     assert_eq!(
         hex(&encode_state(&state())),

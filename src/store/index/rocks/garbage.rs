@@ -145,6 +145,7 @@ mod tests {
             mod_revision: 1,
             version: 1,
             lease: 0,
+            deadline_ms: 0,
             log_index: 1,
         });
         let mut set = WriteSet::default();

@@ -270,6 +270,7 @@ mod tests {
             mod_revision: 1,
             version: 1,
             lease: 0,
+            deadline_ms: 0,
             log_index: 1,
         });
         let set = WriteSet {

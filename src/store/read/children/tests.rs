@@ -37,6 +37,7 @@ fn fill(index: &dyn Index, model: &Model) {
             mod_revision: 1,
             version: 1,
             lease: 0,
+            deadline_ms: 0,
             log_index: 1,
         };
         set.entries.push((key.clone(), Some(entry)));

@@ -134,6 +134,9 @@ fn of_logged_txn(txn: &Txn, records: &[RecordRef]) -> Vec<RequiredPermission> {
                 }
             }
             Some(Operation::DeleteRange(delete)) => required.extend(RequiredPermission::delete(delete)),
+            Some(Operation::SetDeadline(set)) => {
+                required.extend(RequiredPermission::write(&set.key, &set.range_end, false));
+            }
             Some(Operation::Txn(_)) if planted!("nested-branch-unchecked") => {}
             Some(Operation::Txn(nested)) => required.extend(of_logged_txn(nested, records)),
             None => {}

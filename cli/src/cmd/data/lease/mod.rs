@@ -1,7 +1,5 @@
 //! `kvctl lease` and `kvctl ttl`
 
-pub mod ttl;
-
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;

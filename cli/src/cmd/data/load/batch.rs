@@ -1,8 +1,8 @@
 //! Writes many keys in few transactions.
 
 use nezha_api::errors::Reason;
-use nezha_api::etcd::request_op::Request;
-use nezha_api::etcd::{KeyValue, PutRequest, RequestOp, TxnRequest};
+use nezha_api::v1::batch_operation::Operation;
+use nezha_api::v1::{BatchOperation, BatchWriteRequest, PutRequest};
 use nezha_client::{Client, ClientError};
 
 /// Maximum size of a transaction with several puts, in bytes.
@@ -11,16 +11,16 @@ const TXN_BYTES_MAX: usize = 4 << 20;
 pub const CONCURRENT_LEASES: usize = 64;
 
 /// Returns the size of a key and its value.
-pub fn pair_bytes(pair: &KeyValue) -> usize {
+pub fn pair_bytes(pair: &PutRequest) -> usize {
     pair.key.len() + pair.value.len()
 }
 
 /// Writes the first pairs in one transaction, and returns their number. Halves the transaction while it is
 /// too large or is refused, so that an [`is_key_error`] refers to the first pair.
-pub async fn write_first(client: &Client, mut pairs: &[KeyValue]) -> Result<usize, ClientError> {
+pub async fn write_first(client: &Client, mut pairs: &[PutRequest]) -> Result<usize, ClientError> {
     loop {
         if pairs.len() == 1 || pairs.iter().map(pair_bytes).sum::<usize>() <= TXN_BYTES_MAX {
-            match client.txn(puts(pairs)).await {
+            match client.batch_write_with(puts(pairs)).await {
                 Err(error) if pairs.len() > 1 && is_key_error(&error) => {}
                 result => return result.map(|_| pairs.len()),
             }
@@ -29,18 +29,12 @@ pub async fn write_first(client: &Client, mut pairs: &[KeyValue]) -> Result<usiz
     }
 }
 
-fn puts(pairs: &[KeyValue]) -> TxnRequest {
-    let put = |pair: &KeyValue| RequestOp {
-        request: Some(Request::RequestPut(PutRequest {
-            key: pair.key.clone(),
-            value: pair.value.clone(),
-            lease: pair.lease,
-            ..PutRequest::default()
-        })),
+fn puts(pairs: &[PutRequest]) -> BatchWriteRequest {
+    let put = |pair: &PutRequest| BatchOperation {
+        operation: Some(Operation::Put(pair.clone())),
     };
-    TxnRequest {
-        success: pairs.iter().map(put).collect(),
-        ..TxnRequest::default()
+    BatchWriteRequest {
+        operations: pairs.iter().map(put).collect(),
     }
 }
 

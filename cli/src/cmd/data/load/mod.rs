@@ -17,12 +17,13 @@ use futures::future::join_all;
 use futures::{StreamExt, stream};
 use indicatif::ProgressBar;
 use nezha_api::errors::Reason;
-use nezha_api::etcd::KeyValue;
+use nezha_api::v1::{PutRequest, put_request};
 use nezha_client::{Client, ClientError, ClientOptions};
 use nezha_support::errln;
 use serde::Serialize;
 
 use super::TXN_OPS_DEFAULT;
+use super::expired::{ExpiredArgs, OldDeadlines};
 use crate::context::Context;
 use crate::error::{CliError, Exit, exit_of};
 use crate::output::{format_bytes, progress_bar, show};
@@ -33,15 +34,18 @@ const EXAMPLES: &str = r#"Examples:
   kvctl scan user/ -w jsonl > users.jsonl && kvctl load users.jsonl
   echo '{"key":"greeting","value":"hello"}' | kvctl load -
 
-Each line is a JSON object with key and value, and optionally key_encoding, value_encoding and lease. The
-revisions and the version that scan prints are allowed, but the keys get new ones; any other field is an
-error. Existing keys are overwritten, and if a key appears twice, its last row wins. Rows whose lease does
-not exist in this cluster are skipped: all other rows are still written, and the exit code is 4.
+Each line is a JSON object with key and value, optionally key_encoding and value_encoding, and at most one of
+lease, deadline and ttl (seconds, or a text such as "5m"). The revisions and the version that scan prints are
+allowed, but the keys get new ones; any other field is an error. Existing keys are overwritten, and if a key
+appears twice, its last row wins.
+
+Rows whose deadline has passed count as expired, and change nothing. Rows whose lease does not exist in this
+cluster are skipped: all other rows are still written, and the exit code is 4.
 
 A load is not atomic, but it writes each row only once and survives a leader failover. After an error or
 Ctrl-C, it reports how many rows were written, how many have an unknown outcome, and the line to resume
 from.
-JSON keys: written, bytes, skipped."#;
+JSON keys: written, bytes, skipped, expired."#;
 
 const CACHED_LEASES_MAX: usize = 100_000;
 
@@ -55,6 +59,8 @@ pub struct LoadArgs {
     #[arg(overrides_with = "from_line")]
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..))]
     from_line: u64,
+    #[command(flatten)]
+    expired: ExpiredArgs,
 }
 
 /// Counts of rows. A row that a later row of its page replaces has the outcome of that row.
@@ -63,6 +69,7 @@ struct Counts {
     written: u64,
     bytes: u64,
     skipped: u64,
+    expired: u64,
     #[serde(skip)]
     unknown: u64,
     /// All rows up to this line are written or skipped.
@@ -111,23 +118,36 @@ pub async fn run(context: &Context, args: LoadArgs) -> Result<(), CliError> {
         has_ended: RefCell::default(),
     };
     loader.counts.borrow_mut().complete_lines = args.from_line - 1;
-    let result = loader.write_all(rows).await;
+    let result = loader.write_all(rows, OldDeadlines::new(args.expired)).await;
     loader.bar.finish_and_clear();
-    let counts @ Counts { written, skipped, .. } = loader.counts.into_inner();
+    let counts @ Counts {
+        written,
+        skipped,
+        expired,
+        ..
+    } = loader.counts.into_inner();
     if skipped > 0 {
         errln!(
             "skipped {skipped} rows whose leases do not exist; to load them as permanent keys, filter the \
              input with `jq -c 'del(.lease)'`"
         );
     }
+    if expired > 0 {
+        errln!(
+            "the deadlines of {expired} rows have passed; to load them too, give them a new one with --ttl"
+        );
+    }
     result.map_err(|error| error.with_progress(&context.progress.text().unwrap_or_default()))?;
     context
         .progress
         .set(format!("the load has finished, and has written {written} rows"));
-    let text = format!(
+    let mut text = format!(
         "written: {written} ({}), skipped: {skipped}",
         format_bytes(counts.bytes)
     );
+    if expired > 0 {
+        text += &format!(", expired: {expired}");
+    }
     show(context, &counts, &text)?;
     match skipped {
         0 => Ok(()),
@@ -145,12 +165,13 @@ struct Loader<'a> {
 }
 
 impl Loader<'_> {
-    async fn write_all(&self, mut rows: Rows) -> Result<(), CliError> {
+    async fn write_all(&self, mut rows: Rows, mut deadlines: OldDeadlines) -> Result<(), CliError> {
         loop {
-            let mut page = rows.next_page().await;
+            let page = rows.next_page().await;
             let Some(last_line) = page.last().map(|row| row.line) else {
                 return rows.finish();
             };
+            let mut page = self.without_expired(page, &mut deadlines).await?;
             self.skip_ended_leases(&mut page).await?;
             let (pairs, origins) = deduplicate(page);
             self.update(|counts| counts.unknown = count_rows(&origins));
@@ -167,6 +188,27 @@ impl Loader<'_> {
             }
             self.update(|counts| counts.complete_lines = last_line);
         }
+    }
+
+    /// Counts and removes the rows whose deadline has passed, unless they get a new TTL.
+    async fn without_expired(
+        &self,
+        page: Vec<InputRow>,
+        deadlines: &mut OldDeadlines,
+    ) -> Result<Vec<InputRow>, ClientError> {
+        let rows = page.len();
+        let mut live = Vec::with_capacity(rows);
+        for mut row in page {
+            if let Some(put_request::Expiry::DeadlineMs(deadline_ms)) = row.pair.expiry {
+                let Some(expiry) = deadlines.expiry(&self.client, deadline_ms).await? else {
+                    continue;
+                };
+                row.pair.expiry = expiry.to_proto();
+            }
+            live.push(row);
+        }
+        self.update(|counts| counts.expired += (rows - live.len()) as u64);
+        Ok(live)
     }
 
     /// Removes the rows whose leases do not exist. A refused put would still append its value to the log.
@@ -188,14 +230,14 @@ impl Loader<'_> {
         Ok(())
     }
 
-    fn is_expired(&self, pair: &KeyValue) -> bool {
+    fn is_expired(&self, pair: &PutRequest) -> bool {
         self.has_ended.borrow().get(&pair.lease) == Some(&true)
     }
 
     /// Writes pairs in their order. On failure, returns the first one whose write was not acknowledged.
     async fn write_batch<'a>(
         &self,
-        mut pairs: &[KeyValue],
+        mut pairs: &[PutRequest],
         mut origins: &'a [KeyRows],
     ) -> Result<(), (&'a KeyRows, ClientError)> {
         while let Some(first) = origins.first() {
@@ -251,13 +293,13 @@ impl Loader<'_> {
 }
 
 /// Returns the last pair of each key and its rows, in the order of their first lines.
-fn deduplicate(page: Vec<InputRow>) -> (Vec<KeyValue>, Vec<KeyRows>) {
+fn deduplicate(page: Vec<InputRow>) -> (Vec<PutRequest>, Vec<KeyRows>) {
     let mut positions = HashMap::with_capacity(page.len());
     let mut keys = Vec::new();
     for InputRow { pair, line } in page {
         let position = *positions.entry(pair.key.clone()).or_insert(keys.len());
         if position == keys.len() {
-            keys.push((KeyValue::default(), KeyRows::default()));
+            keys.push((PutRequest::default(), KeyRows::default()));
             keys[position].1.first_line = line;
         }
         let (last, origin) = &mut keys[position];

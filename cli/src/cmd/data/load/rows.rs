@@ -3,17 +3,22 @@
 use std::io::{BufRead, Read};
 use std::sync::Arc;
 use std::thread::JoinHandle;
+use std::time::Duration;
 
 use futures::executor::block_on;
 use nezha_api::VALUE_BYTES_CEILING;
 use nezha_api::errors::STORE_IN_PIECES;
-use nezha_api::etcd::KeyValue;
+use nezha_api::v1::PutRequest;
+use nezha_client::Expiry;
+use nezha_support::time::parse_time;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
+use serde_json::Value;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::batch::pair_bytes;
 use crate::cmd::data::lease::parse_id;
+use crate::cmd::data::ttl::parse_ttl;
 use crate::encoding::Encoding;
 use crate::error::CliError;
 use crate::output::format_bytes;
@@ -26,13 +31,13 @@ const LINE_BYTES_MAX: u64 = 6 * VALUE_BYTES_CEILING as u64 + (1 << 20);
 
 /// A parsed line of the input.
 pub struct InputRow {
-    /// The key with its value and lease. The other fields are 0.
-    pub pair: KeyValue,
+    /// The key with its value, and its lease or expiry.
+    pub pair: PutRequest,
     /// Number of the line, counted from 1.
     pub line: u64,
 }
 
-/// An unknown field, such as `ttl`, is an error, because the row would be written without its effect.
+/// An unknown field, such as `expires`, is an error, because the row would be written without its effect.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, expecting = "an object with a key and a value")]
 struct RowJson {
@@ -43,6 +48,8 @@ struct RowJson {
     #[serde(default)]
     value_encoding: Encoding,
     lease: Option<String>,
+    deadline: Option<Value>,
+    ttl: Option<Value>,
     // The other fields of a scan describe the source, and ask for nothing.
     #[serde(default, rename = "create_revision")]
     _create_revision: IgnoredAny,
@@ -109,7 +116,7 @@ impl Rows {
     }
 }
 
-fn parse(line: &[u8]) -> Result<KeyValue, String> {
+fn parse(line: &[u8]) -> Result<PutRequest, String> {
     let row: RowJson = serde_json::from_slice(line).map_err(|error| {
         let cause = error.to_string().replace(" at line 1 column ", " at column ");
         format!(r#"{cause:.200}; each line must have the form {{"key":"k","value":"v"}}"#)
@@ -119,15 +126,17 @@ fn parse(line: &[u8]) -> Result<KeyValue, String> {
         let invalid = |_| format!("the {name} is not valid {}", encoding.name());
         encoding.decode(text).map_err(invalid)
     };
+    let expiry = parse_expiry(&row)?.to_proto();
     let value = row
         .value
         .ok_or("the row has no value; run the scan without --keys-only")?;
     let lease = row.lease.as_deref().map_or(Ok(0), parse_id);
-    let pair = KeyValue {
+    let pair = PutRequest {
         key: decode("key", row.key_encoding, &row.key)?.into(),
         value: decode("value", row.value_encoding, &value)?.into(),
         lease: lease.map_err(|cause| format!("invalid lease: {cause}"))?,
-        ..KeyValue::default()
+        expiry,
+        precondition: None,
     };
     if pair.key.is_empty() {
         return Err("the key is empty".into());
@@ -139,4 +148,27 @@ fn parse(line: &[u8]) -> Result<KeyValue, String> {
         ));
     }
     Ok(pair)
+}
+
+fn parse_expiry(row: &RowJson) -> Result<Expiry, String> {
+    match (&row.lease, &row.deadline, &row.ttl) {
+        (_, None, None) => Ok(Expiry::Never),
+        (None, Some(deadline), None) => match deadline.as_str().map(parse_time) {
+            // The start of 1970 has passed like any other old deadline, whereas 0 means none.
+            Some(Ok(deadline_ms)) => Ok(Expiry::AtMs(deadline_ms.max(1))),
+            _ => Err(r#"invalid deadline: expected a time such as "2026-12-24T18:30:00Z""#.into()),
+        },
+        (None, None, Some(ttl)) => {
+            let ttl = match ttl {
+                Value::String(text) => parse_ttl(text).ok(),
+                number => number
+                    .as_f64()
+                    .and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()),
+            };
+            let invalid =
+                r#"invalid ttl: expected a time above 0, such as 30 (seconds) or "5m"; null means none"#;
+            Ok(Expiry::After(ttl.filter(|ttl| !ttl.is_zero()).ok_or(invalid)?))
+        }
+        _ => Err("the row has more than one of lease, deadline and ttl".into()),
+    }
 }

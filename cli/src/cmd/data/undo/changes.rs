@@ -33,7 +33,7 @@ impl KeyDiff {
     fn may_be_unchanged(&self) -> bool {
         let outline = |row: &Option<Row>| {
             let metadata = row.as_ref()?.metadata?;
-            Some((metadata.lease, metadata.value_bytes))
+            Some((metadata.lease, metadata.deadline_ms, metadata.value_bytes))
         };
         outline(&self.old) == outline(&self.new)
     }
@@ -80,8 +80,8 @@ impl PrefixDiff {
         })
     }
 
-    /// Visits the keys that were added, were deleted, or have another value or lease, in key order. Only
-    /// with `old_values` is the old row sure to have its value.
+    /// Visits the keys that were added, were deleted, or were put with another value, lease or deadline, in
+    /// key order. Only with `old_values` is the old row sure to have its value.
     pub async fn for_each(
         &self,
         old_values: bool,

@@ -14,8 +14,8 @@ Examples:
   kvctl diff '' --revision 42 -w jsonl
 
 Lists the keys that were added, modified or deleted since then, in key order. A key counts as modified if
-its value or lease differs. The simple format is the kind of change, a tab, and the key. Exits with 0
-whether or not anything changed.
+a put has changed its value, lease or deadline. The simple format is the kind of change, a tab, and the key.
+Exits with 0 whether or not anything changed.
 JSON keys of a change: change, key, key_encoding, old_mod_revision, mod_revision; null if absent.";
 
 /// Arguments of `kvctl diff`.

@@ -5,13 +5,16 @@ use std::collections::HashMap;
 use std::io::{self, BufReader, BufWriter, Read, Seek, Write};
 
 use indicatif::ProgressBar;
-use nezha_client::{Client, ClientError};
+use nezha_api::v1::batch_operation::Operation;
+use nezha_api::v1::{DeleteRequest, PutRequest, put_request};
+use nezha_client::{Client, ClientError, Condition, Expiry};
 use nezha_support::errln;
 use prost::Message;
 use prost::bytes::Bytes;
 use tempfile::SpooledTempFile;
 
 use super::changes::KeyDiff;
+use crate::cmd::data::expired::{ExpiredArgs, OldDeadlines};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::progress_bar;
@@ -25,7 +28,7 @@ const USE_FILE: &str = "keep the old values in a temporary file (TMPDIR selects 
 /// The write of one key.
 #[derive(Message)]
 pub struct Step {
-    #[prost(bytes = "bytes")]
+    #[prost(bytes = "bytes", tag = "1")]
     pub key: Bytes,
     /// `None` deletes the key.
     #[prost(bytes = "bytes", optional)]
@@ -35,9 +38,30 @@ pub struct Step {
     /// The key must still have this revision; 0: it must not exist.
     #[prost(uint64)]
     pub mod_revision: u64,
+    #[prost(oneof = "put_request::Expiry", tags = "7, 8, 9")]
+    expiry: Option<put_request::Expiry>,
 }
 
 impl Step {
+    /// Returns the write, on the condition that the key has not changed.
+    pub fn to_operation(&self) -> Operation {
+        let key = self.key.clone();
+        let precondition = match self.mod_revision {
+            0 => Condition::Absent.to_proto(),
+            revision => Condition::ModRevision(revision).to_proto(),
+        };
+        match self.value.clone() {
+            Some(value) => Operation::Put(PutRequest {
+                key,
+                value,
+                precondition,
+                lease: self.lease,
+                expiry: self.expiry,
+            }),
+            None => Operation::Delete(DeleteRequest { key, precondition }),
+        }
+    }
+
     /// Returns an upper bound of the size in a transaction, which names the key twice.
     pub fn txn_bytes(&self) -> usize {
         self.encoded_len() + self.key.len() + 128
@@ -56,7 +80,7 @@ pub struct Plan {
     file: BufWriter<SpooledTempFile>,
     pub steps: usize,
     pub deletes: usize,
-    /// Number of absent keys that cannot be restored, because their old lease has ended.
+    /// Number of absent keys that cannot be restored, because their old lease or deadline has ended.
     pub skipped: usize,
     /// Number of steps whose key has a lease, before or after the step.
     pub leased: usize,
@@ -109,16 +133,18 @@ pub struct Planner<'a> {
     /// Counts the keys that the caller has read.
     pub bar: ProgressBar,
     leases: LeaseCache,
+    deadlines: OldDeadlines,
     plan: Plan,
 }
 
 impl<'a> Planner<'a> {
     /// `name` is that of the command.
-    pub fn new(context: &'a Context, name: &str) -> Planner<'a> {
+    pub fn new(context: &'a Context, name: &str, expired: ExpiredArgs) -> Planner<'a> {
         Planner {
             context,
             bar: progress_bar(context, &format!("{name}: {{pos}} keys read, {{elapsed}}"), 0),
             leases: LeaseCache::default(),
+            deadlines: OldDeadlines::new(expired),
             plan: Plan {
                 file: BufWriter::new(SpooledTempFile::new(MEMORY_BYTES_MAX)),
                 steps: 0,
@@ -134,19 +160,27 @@ impl<'a> Planner<'a> {
     pub async fn add(&mut self, KeyDiff { key, old, new }: KeyDiff) -> Result<(), CliError> {
         let current = new.and_then(|row| row.metadata).unwrap_or_default();
         let previous = old.as_ref().and_then(|row| row.metadata).unwrap_or_default();
+        let expiry = self
+            .deadlines
+            .expiry(&self.context.client, previous.deadline_ms)
+            .await?;
         let mut step = Step {
             key,
             value: old.map(|row| row.value),
             lease: previous.lease,
             mod_revision: current.mod_revision,
+            expiry: expiry.and_then(Expiry::to_proto),
         };
         let key = || self.context.encoding.encode(&step.key);
         let mut cause = "";
-        // Without the change, the key would have ended with its lease.
+        // Without the change, the key would have ended with its lease, or at its deadline.
         if self.leases.has_ended(&self.context.client, step.lease).await? {
             cause = ": its old lease has ended";
             step.value = None;
             step.lease = 0;
+        } else if expiry.is_none() {
+            cause = ": its deadline has passed (--ttl gives it a new one)";
+            step.value = None;
         }
         if step.value.is_none() && step.mod_revision == 0 {
             self.bar.suspend(|| errln!("skip    {}{cause}", key()));

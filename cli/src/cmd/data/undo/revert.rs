@@ -6,6 +6,7 @@ use serde::Serialize;
 use super::changes::{ChangesArgs, PrefixDiff};
 use super::plan::Planner;
 use super::writer::{Writer, explain};
+use crate::cmd::data::expired::ExpiredArgs;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{confirm, show};
@@ -17,15 +18,15 @@ Examples:
   kvctl revert user/ --at '10 minutes ago'
   kvctl revert user/ --revision 42 --yes -w json
 
-Restores old values with their leases and deletes keys that were added since, whoever wrote them. To undo
-only a delete, use `kvctl undelete`. Before changing anything, it prints the plan to stderr, says whether it
-is atomic, and asks for confirmation; --timeout includes this wait. A plan over 16 MiB stores the old values
-in TMPDIR.
+Restores old values with their leases and deadlines, and deletes keys that were added since, whoever wrote
+them. To undo only a delete, use `kvctl undelete`. Before changing anything, it prints the plan to stderr,
+says whether it is atomic, and asks for confirmation; --timeout includes this wait. A plan over 16 MiB stores
+the old values in TMPDIR.
 
-A key whose old lease has ended would have expired, so it is deleted, or skipped if it does not exist. A key
-that changes or loses its lease after the plan was made is a conflict. After a skip or a conflict, all other
-keys are still reverted, and the exit code is 13. Exits with 1 if you decline, and with 2 if there is no
-terminal and no --yes.
+A key whose old lease has ended or whose old deadline has passed would have expired, so it is deleted, or
+skipped if it does not exist. A key that changes or loses its lease after the plan was made is a conflict.
+After a skip or a conflict, all other keys are still reverted, and the exit code is 13. Exits with 1 if you
+decline, and with 2 if there is no terminal and no --yes.
 JSON keys: reverted, skipped, conflicts, transactions, old_revision.";
 
 /// Arguments of `kvctl revert`.
@@ -40,6 +41,8 @@ pub struct RevertArgs {
     /// Let --yes also confirm an empty PREFIX, which selects all keys
     #[arg(long)]
     all: bool,
+    #[command(flatten)]
+    expired: ExpiredArgs,
 }
 
 #[derive(Serialize)]
@@ -60,7 +63,7 @@ pub async fn run(context: &Context, args: RevertArgs) -> Result<(), CliError> {
 
 async fn revert(context: &Context, args: RevertArgs) -> Result<(), CliError> {
     let changes = PrefixDiff::select(context, &args.changes).await?;
-    let mut planner = Planner::new(context, NAME);
+    let mut planner = Planner::new(context, NAME, args.expired);
     let bar = planner.bar.clone();
     let add = async |change| planner.add(change).await;
     changes.for_each(true, &bar, add).await?;

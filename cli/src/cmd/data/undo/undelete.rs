@@ -17,6 +17,7 @@ use super::plan::{BatchLimits, Plan, Planner, Step};
 use super::writer::{KEY_HAS_CHANGED, Writer, explain, rounds};
 use crate::cmd::data::del::hint::{probe_revision, undelete_command};
 use crate::cmd::data::del::range::{delete_request, key_after, scan_request, select};
+use crate::cmd::data::expired::ExpiredArgs;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{confirm, show};
@@ -29,14 +30,14 @@ Examples:
   kvctl undelete --prefix user/ --revisions 42 --yes
   kvctl undelete a --range c --revisions 42,44,45
 
-Restores the keys of one delete with their values and leases, and changes no other key. `kvctl del` prints
-this command, and `kvctl history KEY` shows the revision of any other delete. Before changing anything, it
-prints the plan to stderr, and on a terminal it asks for confirmation. A plan over 16 MiB stores the old
-values in TMPDIR.
+Restores the keys of one delete with their values, leases and deadlines, and changes no other key. `kvctl del`
+prints this command, and `kvctl history KEY` shows the revision of any other delete, or of an expiry. Before
+changing anything, it prints the plan to stderr, and on a terminal it asks for confirmation. A plan over 16
+MiB stores the old values in TMPDIR.
 
 A key that was written since the delete is a conflict, even if it was deleted again. A key whose lease has
-ended is skipped. Both are named and left alone, all other keys are restored, and the exit code is 13.
-Exits with 1 if you decline, or if a revision has deleted none of the selected keys.
+ended or whose deadline has passed is skipped. Both are named and left alone, all other keys are restored, and
+the exit code is 13. Exits with 1 if you decline, or if a revision has deleted none of the selected keys.
 JSON keys: restored, skipped, conflicts, transactions.";
 
 /// Arguments of `kvctl undelete`.
@@ -58,6 +59,8 @@ pub struct UndeleteArgs {
     /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
+    #[command(flatten)]
+    expired: ExpiredArgs,
 }
 
 /// A delete to undo.
@@ -65,6 +68,7 @@ struct Undelete<'a> {
     context: &'a Context,
     range: DeleteRangeRequest,
     deletes: Deletes,
+    expired: ExpiredArgs,
     /// The last key and the revision of each part that is planned. Both ascend.
     parts: Vec<(Bytes, u64)>,
 }
@@ -93,9 +97,10 @@ async fn undelete(context: &Context, args: UndeleteArgs) -> Result<(), CliError>
         context,
         deletes: Deletes::watch(&context.client, &range, revisions[0] + u64::from(is_atomic)),
         range,
+        expired: args.expired,
         parts: Vec::new(),
     };
-    let mut planner = Planner::new(context, NAME);
+    let mut planner = Planner::new(context, NAME, args.expired);
     for revision in revisions {
         let keys = if is_atomic {
             scan_request(&undelete.range)
@@ -245,6 +250,6 @@ impl Undelete<'_> {
         };
         let parts = self.parts.iter().filter(|(last_key, _)| last_key >= key);
         let revisions = Vec::from_iter(parts.map(|(_, revision)| *revision));
-        undelete_command(self.context, &rest, &revisions)
+        undelete_command(self.context, &rest, &revisions) + &self.expired.words()
     }
 }

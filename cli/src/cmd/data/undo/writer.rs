@@ -8,9 +8,8 @@ use futures::FutureExt;
 use futures::future::join_all;
 use indicatif::ProgressBar;
 use nezha_api::errors::Reason;
-use nezha_api::etcd::request_op::Request;
-use nezha_api::etcd::{Compare, PutRequest, RequestOp, TxnRequest};
-use nezha_api::v1::BatchGetRequest;
+use nezha_api::etcd::{Compare, TxnRequest};
+use nezha_api::v1::{BatchGetRequest, BatchOperation, BatchWriteRequest};
 use nezha_client::{Client, ClientError};
 use nezha_support::errln;
 use prost::bytes::Bytes;
@@ -177,7 +176,7 @@ impl<'a> Writer<'a> {
         while !batch.is_empty() {
             self.unknown.update(|keys| keys + batch.len());
             self.report();
-            let result = self.context.client.txn(transaction(&batch)).await;
+            let result = self.context.client.batch_write_with(transaction(&batch)).await;
             if result.as_ref().is_ok_and(|response| response.succeeded) {
                 let mut counts = self.counts.borrow_mut();
                 counts.written += batch.len();
@@ -189,10 +188,7 @@ impl<'a> Writer<'a> {
                 self.report();
             }
             batch = match result {
-                Ok(response) if response.succeeded => {
-                    let revision = response.header.unwrap_or_default().revision;
-                    return Ok(Some((revision.cast_unsigned(), batch)));
-                }
+                Ok(response) if response.succeeded => return Ok(Some((response.header.revision, batch))),
                 Ok(_) => self.without_changed_keys(batch).await?,
                 Err(error) if error.reason() == Some(Reason::LeaseNotFound) => {
                     self.without_ended_leases(batch).await?
@@ -303,19 +299,11 @@ async fn probe_txn_keys(client: &Client, key: &Bytes, keys: usize) -> Result<usi
 }
 
 /// Returns a transaction that writes all keys if none has changed.
-fn transaction(batch: &[Step]) -> TxnRequest {
-    let is_unchanged = |step: &Step| Compare::mod_revision_is(step.key.clone(), step.mod_revision);
-    let write = |step: &Step| match step.value.clone() {
-        Some(value) => RequestOp {
-            request: Some(Request::RequestPut(PutRequest {
-                key: step.key.clone(),
-                value,
-                lease: step.lease,
-                ..PutRequest::default()
-            })),
-        },
-        None => RequestOp::delete_range(step.key.clone(), Bytes::new()),
+fn transaction(batch: &[Step]) -> BatchWriteRequest {
+    let write = |step: &Step| BatchOperation {
+        operation: Some(step.to_operation()),
     };
-    let compares = Vec::from_iter(batch.iter().map(is_unchanged));
-    TxnRequest::when(compares, Vec::from_iter(batch.iter().map(write)))
+    BatchWriteRequest {
+        operations: batch.iter().map(write).collect(),
+    }
 }

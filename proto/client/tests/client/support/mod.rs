@@ -179,6 +179,20 @@ impl KvService for Service {
         Err(Status::unimplemented("DeleteRange"))
     }
 
+    async fn set_deadline(
+        &self,
+        _: Request<v1::SetDeadlineRequest>,
+    ) -> Result<Response<v1::SetDeadlineResponse>, Status> {
+        Err(Status::unimplemented("SetDeadline"))
+    }
+
+    async fn get_time(
+        &self,
+        _: Request<v1::GetTimeRequest>,
+    ) -> Result<Response<v1::GetTimeResponse>, Status> {
+        Err(Status::unimplemented("GetTime"))
+    }
+
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
         let nth = self.counts.puts.fetch_add(1, Ordering::SeqCst) + 1;
         self.counts.put_timeouts.lock().extend(stated_timeout(&request));

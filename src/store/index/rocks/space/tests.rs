@@ -71,6 +71,7 @@ fn entry() -> IndexEntry {
         mod_revision: 1,
         version: 1,
         lease: 0,
+        deadline_ms: 0,
         log_index: 1,
     }
 }
