@@ -13,18 +13,22 @@ reachable="ack-before-fsync apply-before-commit flush-without-log purge-past-flu
     scan-two-revisions skip-crc install-not-atomic txn-compares-own-write lease-local-clock snapshot-misses-history history-bytes-kept
     progress-overtakes-event slow-watch-loses-event event-before-commit watch-misses-start
     follower-reuses-read-index resend-before-fence answer-of-other-write
-    compared-value-outdated snapshot-misses-users token-outlives-password restore-keeps-revision"
+    compared-value-outdated snapshot-misses-users token-outlives-password restore-keeps-revision expiry-skips-earlier-terms"
 # These bugs need slow links or disks. Quick runs find the others sooner, because they have more operations.
 slow="late-vote-dropped late-heartbeat-dropped"
 full="discarded-store-is-used"
+# Only an ordinary day has wrong wall clocks.
+clock="deadline-local-clock"
 failed=0
-bugs=${*:-$reachable $slow $full}
+bugs=${*:-$reachable $slow $full $clock}
 for bug in $bugs; do
     conditions=(--conditions 0/0)
     if [[ " $slow " == *" $bug "* ]]; then
         conditions=()
     elif [[ " $full " == *" $bug "* ]]; then
         conditions+=(--schedule full-disks)
+    elif [[ " $clock " == *" $bug "* ]]; then
+        conditions+=(--schedule ordinary-day)
     fi
     if ! NEZHA_PLANTED_BUG=$bug target/planted/nezha-sim --seeds 1..501 --until-found "${conditions[@]}"; then
         failed=1

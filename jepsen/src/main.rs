@@ -205,7 +205,7 @@ fn list() {
     for workload in workload::all() {
         nezha_support::outln!("  {:<26} {}", workload.name(), workload.about());
     }
-    nezha_support::outln!("  {:<26} all of these in one cluster", workload::MIXED);
+    nezha_support::outln!("  {:<26} all of these but ttl in one cluster", workload::MIXED);
     nezha_support::outln!("\nPlanted bugs (bugs --only)");
     for recipe in bugs::RECIPES {
         nezha_support::outln!(

@@ -9,7 +9,7 @@ use std::time::Duration;
 use nezha_checker::Verdict;
 use nezha_checker::history::History;
 use nezha_jepsen::space;
-use nezha_jepsen::workload::{self, Lease, Recorder, Scan, Workload};
+use nezha_jepsen::workload::{self, Lease, Recorder, Scan, Ttl, Workload};
 use nezha_store::HashOptions;
 use nezha_store::index::ScanRange;
 use rand::rngs::StdRng;
@@ -195,6 +195,7 @@ fn draw_clients(rng: &mut StdRng, conditions: Conditions, is_ordinary_day: bool)
 fn workloads(long: bool) -> Vec<Arc<dyn Workload>> {
     let mut chosen = workload::named("register,set,counter,churn,txn").expect("these exist");
     chosen.push(Arc::new(Lease::with_fast_clocks()));
+    chosen.push(Arc::new(Ttl::with_fast_clocks()));
     chosen.push(if long {
         Arc::new(Scan::default())
     } else {

@@ -28,7 +28,7 @@ pub struct Recipe {
 const SMALL: &[&str] = &["--log-segment-bytes=1MiB", "--space-floor-bytes=8MiB"];
 /// The planted bugs that these clients can notice. The process tests find the others. The crash tests of the
 /// log find `vote-unordered`, because Raft waits for each vote before it submits other writes.
-pub const RECIPES: [Recipe; 23] = [
+pub const RECIPES: [Recipe; 25] = [
     Recipe {
         bug: "ack-before-fsync",
         about: "writes are acknowledged before they are synced",
@@ -184,6 +184,22 @@ pub const RECIPES: [Recipe; 23] = [
                 leaders",
         workload: "lease",
         only: "transfer",
+        kvd: &[],
+        rate: 400,
+    },
+    Recipe {
+        bug: "deadline-local-clock",
+        about: "the leader sets and judges deadlines by its own wall clock",
+        workload: "ttl",
+        only: "transfer",
+        kvd: &[],
+        rate: 400,
+    },
+    Recipe {
+        bug: "expiry-skips-earlier-terms",
+        about: "a new leader does not expire the keys whose deadline passed before its term",
+        workload: "ttl",
+        only: "kill",
         kvd: &[],
         rate: 400,
     },

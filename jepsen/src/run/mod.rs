@@ -16,6 +16,7 @@ pub mod replicas;
 mod stage;
 mod validity;
 pub mod watchers;
+mod wrong_clock;
 
 pub use attend::{AttendOptions, attend};
 pub use hunt::{Hunt, hunt};
@@ -39,6 +40,7 @@ use backup::Backup;
 use load::runtime;
 use progress::Console;
 use stage::{PhaseResults, RunContext};
+use wrong_clock::WrongClock;
 
 /// Time limit until a new cluster serves requests.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -104,7 +106,12 @@ fn play(context: &RunContext<'_>, dir: &Path) -> Result<PhaseResults> {
     let mut env = options.env().map_err(anyhow::Error::msg)?;
     // A backup delays purges and gc, which the recipes of planted bugs rely on.
     let has_bug = env.iter().any(|(name, _)| name == "NEZHA_PLANTED_BUG");
-    if !has_bug {
+    // Deadlines allow one wrong clock, whereas the check of the backup makes all of them wrong.
+    let has_deadlines = context
+        .workloads
+        .iter()
+        .any(|chosen| chosen.name() == workload::Ttl::NAME);
+    if !has_bug || has_deadlines {
         env.push(WallClock::library(dir)?);
     }
     let mut cluster = IsolatedCluster::new(Spec {
@@ -122,7 +129,9 @@ fn play(context: &RunContext<'_>, dir: &Path) -> Result<PhaseResults> {
     cluster
         .wait_serving(START_TIMEOUT)
         .context("cannot start the cluster")?;
-    let backup = (!has_bug)
+    let wrong_clock =
+        has_deadlines.then(|| WrongClock::start(&dir.join("cluster"), options.nodes, context.seed));
+    let backup = (!has_bug && !has_deadlines)
         .then(|| Backup::start(&cluster, &dir.join("backup"), context.seed))
         .transpose()?;
     // A new thread, because it enters the network namespace of the clients, which its child threads inherit.
@@ -139,6 +148,7 @@ fn play(context: &RunContext<'_>, dir: &Path) -> Result<PhaseResults> {
                 api()?,
                 &api()?,
             )?;
+            wrong_clock.map(WrongClock::stop).transpose()?;
             find_unexplained_corruption(own.cluster(), &mut results)?;
             if let Some(backup) = backup
                 && let Err(error) = backup.check(&context.recorder.history(), context.seed, &mut results)

@@ -13,6 +13,7 @@ mod register;
 mod rotation;
 mod scan;
 mod set;
+mod ttl;
 pub(crate) mod txn;
 pub mod value;
 mod watcher;
@@ -25,6 +26,7 @@ pub use client::{Client, Collector, Parts};
 pub use definition::{FinalRead, Workload};
 pub use lease::Lease;
 pub use scan::Scan;
+pub use ttl::Ttl;
 pub use watcher::Watcher;
 pub use writes::{SizeOf, Writes};
 
@@ -45,10 +47,12 @@ pub fn all() -> Vec<Arc<dyn Workload>> {
         Arc::new(churn::Churn::default()),
         Arc::new(txn::Txn),
         Arc::new(Lease::default()),
+        Arc::new(Ttl::default()),
     ]
 }
 
-/// Name for all workloads together.
+/// Name for all workloads together, except [`Ttl`]: the check of the backup makes several clocks wrong at
+/// once.
 pub const MIXED: &str = "mixed";
 
 /// Parses a comma-separated list of workloads.
@@ -56,7 +60,9 @@ pub const MIXED: &str = "mixed";
 /// Errors: an unknown name.
 pub fn named(names: &str) -> Result<Vec<Arc<dyn Workload>>, String> {
     if names == MIXED {
-        return Ok(all());
+        return Ok(Vec::from_iter(
+            all().into_iter().filter(|workload| workload.name() != Ttl::NAME),
+        ));
     }
     let mut chosen: Vec<Arc<dyn Workload>> = Vec::new();
     for name in names.split(',').map(str::trim) {
@@ -98,7 +104,7 @@ mod tests {
 
     #[test]
     fn names_are_found_and_errors_say_which_there_are() {
-        assert_eq!(named(MIXED).unwrap().len(), all().len());
+        assert_eq!(named(MIXED).unwrap().len(), all().len() - 1);
         let two = named("set, register,set").unwrap();
         assert_eq!(
             two.iter().map(|w| w.name()).collect::<Vec<_>>(),

@@ -20,6 +20,10 @@ def test_a_fixed_run(seed, seconds, faults):
     harness("run", *CLUSTER, f"--seconds={seconds}", "--only", faults, seed=seed)
 
 
+def test_deadlines_with_a_wrong_clock():
+    harness("run", *CLUSTER, "--seconds=90", "--workload=ttl,register")
+
+
 def test_all_faults():
     harness("run", *CLUSTER, "--seconds=300")
 
