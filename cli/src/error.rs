@@ -40,7 +40,8 @@ pub enum Exit {
     LockLost = 11,
     /// The source was changed during an import.
     SourceChanged = 12,
-    /// The target does not have exactly the imported keys, or a revert or an undelete has left keys alone.
+    /// The target does not have exactly the imported keys, or an undo or a copy of a folder has left
+    /// something out.
     TargetChanged = 13,
     /// Login failed, user required, or permission denied.
     Denied = 14,
@@ -272,6 +273,7 @@ mod tests {
             .map(|kind| EndpointFailure {
                 endpoint: "a:1".into(),
                 kind: *kind,
+                reason: None,
                 cause: "x".into(),
             })
             .collect();

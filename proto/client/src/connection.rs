@@ -39,6 +39,8 @@ pub(crate) struct Connection {
     position: Mutex<Option<ReceivedPosition>>,
     /// Held by the call that requests a new position.
     pub(crate) renewing: tokio::sync::Mutex<()>,
+    /// Set once the member has responded to a request for its member list.
+    pub(crate) discovered: tokio::sync::OnceCell<()>,
 }
 
 /// The pipeline that new operations use.
@@ -90,6 +92,7 @@ impl Connection {
             pipeline: Mutex::default(),
             position: Mutex::default(),
             renewing: tokio::sync::Mutex::default(),
+            discovered: tokio::sync::OnceCell::new(),
         }
     }
 

@@ -16,8 +16,9 @@ use super::{ClientError, ClientOptions, Credentials};
 /// Flow-control window of one stream in bytes, enough for a few scan chunks or thirty 64 KiB values.
 const STREAM_WINDOW_BYTES: u32 = 2 << 20;
 
-/// Flow-control window of one connection, in bytes.
-const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+/// Flow-control window of one connection, in bytes: the largest possible one. Scans and watches that nobody
+/// reads keep their part of it, and would otherwise stop all other calls.
+const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
 
 /// Largest HTTP/2 frame that the client accepts, in bytes. The default of 16 KiB would split a 64 KiB value
 /// into five frames, each of which costs CPU on both sides.

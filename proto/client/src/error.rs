@@ -2,7 +2,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
-use nezha_api::errors::{ApiError, Reason};
+use nezha_api::errors::{self, ApiError, Reason};
 
 /// Why a client call failed, and whether it may still have taken effect.
 ///
@@ -13,7 +13,8 @@ use nezha_api::errors::{ApiError, Reason};
 ///
 /// - [`ClientError::Unavailable`]: no member served the request in time.
 /// - [`ClientError::Refused`]: the server rejected the request, for example because the user lacks a
-///   permission. [`ClientError::reason`] returns the reason, such as `PERMISSION_DENIED`.
+///   permission. [`ClientError::reason`] returns the reason, such as `PERMISSION_DENIED`, or
+///   `WRONG_MEMBER` after a restore, when you need a new client.
 /// - [`ClientError::Malformed`]: the response has no header, which indicates a server bug.
 ///
 /// # Writes
@@ -134,6 +135,15 @@ pub enum ClientError {
 }
 
 impl ClientError {
+    /// Returns a refusal that the client concludes by itself.
+    pub(crate) fn refused(endpoint: &str, reason: Reason, text: &str) -> ClientError {
+        let status = errors::refused(reason, text).into();
+        ClientError::Refused {
+            endpoint: endpoint.to_owned(),
+            error: Box::new(ApiError::from_status(&status)),
+        }
+    }
+
     /// Returns the server's error, if the server rejected the request.
     pub fn api_error(&self) -> Option<&ApiError> {
         match self {
@@ -169,6 +179,8 @@ pub struct EndpointFailure {
     pub endpoint: String,
     /// The class of the failure, for programs to match on.
     pub kind: FailureKind,
+    /// The reason that the member gave, if it responded.
+    pub reason: Option<Reason>,
     /// The server or connection error, as text for people to read.
     pub cause: String,
 }

@@ -11,10 +11,10 @@
 //! | Task | Start at | Program in `examples/` |
 //! |---|---|---|
 //! | Write or read many keys | [`Client::put_many`], [`Client::get_many`] | `bank.rs` |
-//! | Read a prefix | [`Client::scan_prefix`], [`Client::scan`] | `bank.rs`, `files.rs` |
+//! | Read a prefix | [`Client::scan_prefix`], [`Client::scan`] | `bank.rs` |
 //! | Write a key that expires | [`Client::put_with_ttl`], [`Client::set_expiry`] | |
 //! | Read or delete keys at one revision | [`Client::batch_get`], [`Client::delete_prefix`] | |
-//! | Change keys atomically | [`Client::batch_write`], [`Client::transaction`] | `bank.rs`, `files.rs` |
+//! | Change keys atomically | [`Client::batch_write`], [`Client::transaction`] | `bank.rs` |
 //! | Follow changes | [`Client::watch`] | `discovery.rs` |
 //! | Write keys that vanish with their process | [`Client::session`] | `discovery.rs` |
 //! | Take a lock, or elect a leader | [`Session::lock`] | `election.rs` |
@@ -38,8 +38,8 @@
 //! load balancer. It also uses the addresses that the members advertise, if it can reach them.
 //!
 //! A client stays with the cluster that served its first call, and resolves a name again if it leads to a
-//! different member or cluster. Because `kvd recover` gives the cluster a new id, create a new client after
-//! it.
+//! different member or cluster. A restore or `kvd recover` gives the cluster a new id. Calls are then
+//! refused with `WRONG_MEMBER`, and you need a new client.
 #![forbid(unsafe_code)]
 #![warn(clippy::missing_errors_doc)]
 
@@ -60,6 +60,7 @@ mod write_ids;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 pub use api::batch::{BatchResult, WriteBatch};
 pub use api::cluster::{KnownMembers, MemberRef};
@@ -95,12 +96,13 @@ use write_ids::WriteIds;
 #[derive(Clone)]
 pub struct Client {
     inner: Arc<Inner>,
+    /// The options of this clone's calls.
+    options: Arc<ClientOptions>,
     addressee: Option<Arc<Addressee>>,
 }
 
 struct Inner {
     pool: Pool,
-    options: ClientOptions,
     write_ids: WriteIds,
     /// Whether the cluster has been seen at the feature level of deadlines, which it never leaves.
     has_deadlines: AtomicBool,
@@ -127,22 +129,41 @@ impl Client {
             .map(|endpoint| endpoint.as_ref().to_owned())
             .collect();
         options.dialer = options.dialer.for_endpoints(&endpoints)?;
-        let pool = Pool::new(&endpoints, &options)?;
+        let options = Arc::new(options);
+        let pool = Pool::new(&endpoints, options.clone())?;
         Ok(Client {
             inner: Arc::new(Inner {
                 pool,
-                options,
                 write_ids: WriteIds::new(),
                 has_deadlines: AtomicBool::new(false),
                 synced_at: Mutex::default(),
             }),
+            options,
             addressee: None,
         })
     }
 
+    /// Returns a clone with another [`ClientOptions::timeout`] and [`ClientOptions::deadline`]. A member that
+    /// hangs gets at most half of `timeout`, which leaves time for the others.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration, deadline: Option<Instant>) -> Client {
+        let original = &self.inner.pool.options;
+        let options = ClientOptions {
+            timeout,
+            deadline,
+            attempt_timeout: original.attempt_timeout.min(timeout / 2),
+            connect_timeout: original.connect_timeout.min(timeout / 2),
+            ..ClientOptions::clone(original)
+        };
+        Client {
+            options: Arc::new(options),
+            ..self.clone()
+        }
+    }
+
     /// Fetches the member list in the background if [`ClientOptions::sync_interval`] has passed.
     fn sync_if_due(&self) {
-        let Some(interval) = self.inner.options.sync_interval else {
+        let Some(interval) = self.options.sync_interval else {
             return;
         };
         {
@@ -152,7 +173,10 @@ impl Client {
             }
             *synced_at = Some(Instant::now());
         }
-        let client = self.clone();
+        let client = Client {
+            options: self.inner.pool.options.clone(),
+            ..self.clone()
+        };
         tokio::spawn(async move {
             // On failure the client keeps the endpoints that it has.
             let _ = client.member_list().await;

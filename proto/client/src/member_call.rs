@@ -49,8 +49,8 @@ impl Client {
 
     fn with_addressee(&self, addressee: Addressee) -> Client {
         Client {
-            inner: self.inner.clone(),
             addressee: Some(Arc::new(addressee)),
+            ..self.clone()
         }
     }
 
@@ -92,8 +92,8 @@ impl Client {
         request: UnaryRequest,
     ) -> ResponseFuture<'a> {
         Box::pin(async move {
-            let options = &self.inner.options;
-            let endpoint = self.inner.pool.requested(address, options)?;
+            let options = &self.options;
+            let endpoint = self.inner.pool.requested(address)?;
             let deadline = options.end_of(options.timeout);
             let mut token_retries = 0..TOKEN_RETRIES_MAX;
             let error = loop {
@@ -129,12 +129,15 @@ impl Client {
             };
             Err(match error {
                 AttemptError::Final(error) => error,
-                AttemptError::Retryable { kind, cause, .. } => {
+                AttemptError::Retryable {
+                    kind, reason, cause, ..
+                } => {
                     let endpoint = endpoint.address().to_owned();
                     ClientError::Unavailable {
                         failures: vec![EndpointFailure {
                             endpoint,
                             kind,
+                            reason,
                             cause,
                         }],
                     }

@@ -51,7 +51,10 @@ pub struct ClientOptions {
     /// Maximum delay between rounds of attempts. Default 1 s.
     pub backoff_max: Duration,
     /// How often calls refresh the member list in the background, to discover new endpoints; `None` turns
-    /// this off. Default 60 s.
+    /// discovery off. Default 60 s.
+    ///
+    /// The first call asks its member for the others before it sends its request, so that one endpoint is
+    /// enough even if it has no leader, or fails right afterwards.
     pub sync_interval: Option<Duration>,
     /// Whether all puts, deletes and gets share one stream per connection, which gives many times the
     /// throughput of unary calls. Default true.

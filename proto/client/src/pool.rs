@@ -17,6 +17,8 @@ pub(crate) struct Pool {
     discovered: RwLock<Discovered>,
     /// The cluster that has served the first call; 0 until then.
     cluster_id: Arc<AtomicU64>,
+    /// The options with which the client was created. They apply to the connections.
+    pub(crate) options: Arc<ClientOptions>,
 }
 
 #[derive(Default)]
@@ -30,11 +32,11 @@ struct Discovered {
 }
 
 impl Pool {
-    pub(crate) fn new(endpoints: &[String], options: &ClientOptions) -> Result<Pool, ClientError> {
+    pub(crate) fn new(endpoints: &[String], options: Arc<ClientOptions>) -> Result<Pool, ClientError> {
         let mut configured: Vec<Arc<Endpoint>> = Vec::new();
         let cluster_id = Arc::<AtomicU64>::default();
         for address in endpoints {
-            let endpoint = Endpoint::new(address, options, cluster_id.clone())?;
+            let endpoint = Endpoint::new(address, &options, cluster_id.clone())?;
             endpoint.set_verified();
             if configured
                 .iter()
@@ -55,6 +57,7 @@ impl Pool {
             start,
             discovered: RwLock::default(),
             cluster_id,
+            options,
         })
     }
 
@@ -106,22 +109,18 @@ impl Pool {
 
     /// Returns a verified endpoint for an address from the caller. An advertised address stays unverified for
     /// other calls.
-    pub(crate) fn requested(
-        &self,
-        address: &str,
-        options: &ClientOptions,
-    ) -> Result<Arc<Endpoint>, ClientError> {
-        let known = self.get(address, options)?;
+    pub(crate) fn requested(&self, address: &str) -> Result<Arc<Endpoint>, ClientError> {
+        let known = self.get(address)?;
         if known.is_verified() {
             return Ok(known);
         }
-        let endpoint = Endpoint::new(address, options, self.cluster_id.clone())?;
+        let endpoint = Endpoint::new(address, &self.options, self.cluster_id.clone())?;
         endpoint.set_verified();
         Ok(Arc::new(endpoint))
     }
 
     /// Returns the endpoint with this address, or creates one outside of the pool.
-    fn get(&self, address: &str, options: &ClientOptions) -> Result<Arc<Endpoint>, ClientError> {
+    fn get(&self, address: &str) -> Result<Arc<Endpoint>, ClientError> {
         let plain = strip_scheme(address);
         if let Some(known) = self.configured.iter().find(|known| known.address() == plain) {
             return Ok(known.clone());
@@ -129,11 +128,11 @@ impl Pool {
         if let Some(known) = self.discovered().others.get(plain) {
             return Ok(known.clone());
         }
-        Endpoint::new(address, options, self.cluster_id.clone()).map(Arc::new)
+        Endpoint::new(address, &self.options, self.cluster_id.clone()).map(Arc::new)
     }
 
     /// Remembers the leader. Ignores an invalid address, because it came from the network.
-    pub(crate) fn set_leader(&self, id: u64, address: &str, options: &ClientOptions) {
+    pub(crate) fn set_leader(&self, id: u64, address: &str) {
         let plain = strip_scheme(address);
         if plain.is_empty() {
             return;
@@ -146,7 +145,7 @@ impl Pool {
         {
             return known.expect_member(id);
         }
-        let Ok(leader) = self.get(plain, options) else {
+        let Ok(leader) = self.get(plain) else {
             return;
         };
         leader.expect_member(id);
@@ -162,10 +161,10 @@ impl Pool {
     }
 
     /// Replaces the discovered endpoints with the client addresses of the members.
-    pub(crate) fn set_members(&self, members: &[Member], options: &ClientOptions) {
+    pub(crate) fn set_members(&self, members: &[Member]) {
         let mut others = BTreeMap::new();
         for member in members {
-            let Ok(endpoint) = self.get(&member.client_endpoint, options) else {
+            let Ok(endpoint) = self.get(&member.client_endpoint) else {
                 continue;
             };
             endpoint.expect_member(member.id);

@@ -30,6 +30,7 @@ pub(crate) enum AttemptError {
     /// Another attempt may succeed.
     Retryable {
         kind: FailureKind,
+        reason: Option<Reason>,
         cause: String,
         leader: Option<LeaderHint>,
         pause: Duration,
@@ -44,6 +45,7 @@ impl AttemptError {
     pub(crate) fn retryable(kind: FailureKind, cause: String) -> AttemptError {
         AttemptError::Retryable {
             kind,
+            reason: None,
             cause,
             leader: None,
             pause: Duration::ZERO,
@@ -146,6 +148,7 @@ pub(crate) fn classify(
         Decision::Retry(failure) => AttemptError::retryable(failure, describe_status(status)),
         Decision::RetryAsAdvised(failure) => AttemptError::Retryable {
             kind: failure,
+            reason: error.reason,
             cause: error.message,
             leader: error.leader,
             pause: error.retry_after.unwrap_or_default(),

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use nezha_api::v1::{OutcomeServiceMethods, PrepareRequest, PrepareResponse, WriteId};
 use nezha_api::{LARGE_REQUEST_BYTES, transfer_time};
+use rand::TryRng;
+use rand::rngs::SysRng;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -52,7 +54,7 @@ pub(crate) struct WriteIds {
 impl WriteIds {
     pub(crate) fn new() -> Self {
         Self {
-            client: rand::random(),
+            client: new_client_id(),
             sequence: AtomicU64::new(1),
         }
     }
@@ -70,7 +72,7 @@ impl WriteIds {
         let position = position(connection, timeout, deadline).await?;
         // The fence for a later write of this client must not refuse a long transfer.
         let client = if bytes > LARGE_REQUEST_BYTES {
-            rand::random()
+            new_client_id()
         } else {
             self.client
         };
@@ -85,6 +87,13 @@ impl WriteIds {
             after: position.log_index,
         })
     }
+}
+
+/// Asks the operating system, because a forked process would repeat the numbers of its parent's generator.
+fn new_client_id() -> u64 {
+    SysRng
+        .try_next_u64()
+        .expect("the operating system has random numbers")
 }
 
 /// Returns a recent position of the member.

@@ -168,6 +168,7 @@ mod tests {
             let failures = kinds.iter().map(|kind| EndpointFailure {
                 endpoint: "h:1".into(),
                 kind: *kind,
+                reason: None,
                 cause: "c".into(),
             });
             error_of_client(&ClientError::Unavailable {

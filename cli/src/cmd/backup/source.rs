@@ -91,6 +91,7 @@ impl MemberConnection {
         let failures = vec![EndpointFailure {
             endpoint,
             kind,
+            reason: None,
             cause,
         }];
         ClientError::Unavailable { failures }

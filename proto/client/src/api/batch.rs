@@ -29,6 +29,8 @@ pub struct WriteBatch {
     operations: Vec<Operation>,
     /// Applies to all puts.
     expiry: Option<put_request::Expiry>,
+    /// Applies to all puts; 0: none.
+    lease: i64,
 }
 
 impl WriteBatch {
@@ -43,13 +45,18 @@ impl WriteBatch {
     }
 
     /// Adds a put. The whole batch has no effect unless `condition` holds.
-    pub fn put_if(mut self, key: impl Into<Bytes>, value: impl Into<Bytes>, condition: Condition) -> Self {
-        self.operations.push(Operation::Put(v1::PutRequest {
+    pub fn put_if(self, key: impl Into<Bytes>, value: impl Into<Bytes>, condition: Condition) -> Self {
+        self.put_with(v1::PutRequest {
             key: key.into(),
             value: value.into(),
             precondition: condition.to_proto(),
             ..v1::PutRequest::default()
-        }));
+        })
+    }
+
+    /// Adds a put, which may have an expiry of its own.
+    pub(crate) fn put_with(mut self, put: v1::PutRequest) -> Self {
+        self.operations.push(Operation::Put(put));
         self
     }
 
@@ -111,6 +118,12 @@ impl WriteBatch {
         self.expiry(Expiry::After(ttl))
     }
 
+    /// Attaches the keys that the batch puts to a lease.
+    pub fn lease(mut self, lease: i64) -> Self {
+        self.lease = lease;
+        self
+    }
+
     /// Sets when the keys that the batch puts expire.
     pub fn expiry(mut self, expiry: Expiry) -> Self {
         self.expiry = expiry.to_proto();
@@ -126,7 +139,11 @@ impl WriteBatch {
     fn to_request(&self, lease: i64, expiry: Option<put_request::Expiry>) -> v1::BatchWriteRequest {
         let operations = self.operations.iter().cloned().map(|operation| {
             let operation = Some(match operation {
-                Operation::Put(put) => Operation::Put(v1::PutRequest { lease, expiry, ..put }),
+                Operation::Put(put) => Operation::Put(v1::PutRequest {
+                    lease,
+                    expiry: put.expiry.or(expiry),
+                    ..put
+                }),
                 other => other,
             });
             v1::BatchOperation { operation }
@@ -209,7 +226,7 @@ impl Client {
     /// # }
     /// ```
     pub async fn batch_write(&self, batch: WriteBatch) -> Result<BatchResult, ClientError> {
-        let request = batch.to_request(0, batch.expiry);
+        let request = batch.to_request(batch.lease, batch.expiry);
         match batch.expiry {
             Some(put_request::Expiry::TtlMs(ttl_ms))
                 if request.needs_deadlines() && !self.has_deadlines().await? =>
@@ -256,9 +273,9 @@ impl Client {
     /// [writes](ClientError#writes). The call is refused with `INVALID_RANGE` if the prefix is empty, and
     /// with `LIMIT_EXCEEDED` beyond a million keys.
     pub async fn delete_prefix(&self, prefix: impl Into<Bytes>) -> Result<u64, ClientError> {
-        self.delete_selected(v1::DeleteRangeRequest {
+        self.delete_selected(KeyRange {
             prefix: prefix.into(),
-            ..v1::DeleteRangeRequest::default()
+            ..KeyRange::default()
         })
         .await
     }
@@ -269,15 +286,22 @@ impl Client {
     ///
     /// As for [`Client::delete_prefix`]. Both bounds must not be empty at once: `"\0"..""` selects all keys.
     pub async fn delete_between(&self, keys: Range<impl Into<Bytes>>) -> Result<u64, ClientError> {
-        self.delete_selected(v1::DeleteRangeRequest {
+        self.delete_selected(KeyRange {
             start: keys.start.into(),
             end: keys.end.into(),
-            ..v1::DeleteRangeRequest::default()
+            ..KeyRange::default()
         })
         .await
     }
 
-    async fn delete_selected(&self, request: v1::DeleteRangeRequest) -> Result<u64, ClientError> {
+    /// Like [`Client::delete_prefix`], for the keys that have a prefix and lie between two bounds.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Client::delete_between`].
+    pub async fn delete_selected(&self, range: KeyRange) -> Result<u64, ClientError> {
+        let KeyRange { prefix, start, end } = range;
+        let request = v1::DeleteRangeRequest { prefix, start, end };
         let deleting = self.call_kv(CallKind::Write, KvServiceMethods::DELETE_RANGE, request);
         Ok(deleting.await?.1.deleted)
     }
@@ -305,6 +329,19 @@ impl Client {
         &self,
         pairs: impl IntoIterator<Item = (impl Into<Bytes>, impl Into<Bytes>)>,
     ) -> Result<(), ClientError> {
+        self.put_many_with_expiry(pairs, Expiry::Never).await
+    }
+
+    /// Like [`Client::put_many`], for keys that expire.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Client::put_many`].
+    pub async fn put_many_with_expiry(
+        &self,
+        pairs: impl IntoIterator<Item = (impl Into<Bytes>, impl Into<Bytes>)>,
+        expiry: Expiry,
+    ) -> Result<(), ClientError> {
         let mut pairs = pairs.into_iter().fuse();
         let mut written = 0;
         loop {
@@ -324,7 +361,8 @@ impl Client {
             if round.is_empty() {
                 return Ok(());
             }
-            let puts = join_all(round.into_iter().map(|(key, value)| self.put(key, value)));
+            let put = |(key, value)| self.put_with_expiry(key, value, Condition::None, expiry);
+            let puts = join_all(round.into_iter().map(put));
             let errors = puts.await.into_iter().filter_map(Result::err);
             // A rejection must not hide an unknown outcome.
             if let Some(cause) =

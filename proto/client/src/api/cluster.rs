@@ -77,9 +77,7 @@ impl Client {
         let method = ClusterServiceMethods::MEMBER_LIST;
         let request = v1::MemberListRequest { local: false };
         let (header, response) = self.call_with_header(CallKind::Read, method, request).await?;
-        self.inner
-            .pool
-            .set_members(&response.members, &self.inner.options);
+        self.inner.pool.set_members(&response.members);
         Ok((header, response.members))
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use nezha_api::DEADLINES_LEVEL;
-use nezha_api::errors::{self, ApiError, Reason};
+use nezha_api::errors::{ApiError, Reason};
 use nezha_api::v1::set_deadline_request::Keys;
 use nezha_api::v1::{self, KeyRange, KvServiceMethods, put_request, set_deadline_request};
 use tonic::Code;
@@ -184,11 +184,7 @@ impl Client {
         let text = format!(
             "deadlines need feature level {DEADLINES_LEVEL}; upgrade and start all members, then retry"
         );
-        let status = errors::refused(Reason::InvalidState, &text).into();
-        Err(ClientError::Refused {
-            endpoint: "the cluster".into(),
-            error: Box::new(ApiError::from_status(&status)),
-        })
+        Err(ClientError::refused("the cluster", Reason::InvalidState, &text))
     }
 
     /// Runs `write` with a new lease that lasts for `ttl`, in a cluster without deadlines.
@@ -239,8 +235,8 @@ impl Client {
     }
 }
 
-/// Converts the error of a grant. The caller's write was never sent, so its outcome is known.
-fn unsent_write(error: ClientError) -> ClientError {
+/// Converts the error of a preparatory write. The caller's own was never sent, so its outcome is known.
+pub(crate) fn unsent_write(error: ClientError) -> ClientError {
     let ClientError::OutcomeUnknown { endpoint, cause } = error else {
         return error;
     };
@@ -248,6 +244,7 @@ fn unsent_write(error: ClientError) -> ClientError {
     let failures = vec![EndpointFailure {
         endpoint,
         kind,
+        reason: None,
         cause,
     }];
     ClientError::Unavailable { failures }

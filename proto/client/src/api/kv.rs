@@ -238,7 +238,13 @@ impl Client {
         revision: u64,
         consistency: Consistency,
     ) -> Result<GetResult, ClientError> {
-        self.get_request(key.into(), revision, consistency, false).await
+        let request = v1::GetRequest {
+            key: key.into(),
+            consistency: consistency.into(),
+            keys_only: false,
+            revision,
+        };
+        self.get_with(request).await
     }
 
     /// Reads a key's revisions, version and value size without transferring the value.
@@ -251,7 +257,13 @@ impl Client {
         key: impl Into<Bytes>,
         consistency: Consistency,
     ) -> Result<GetResult, ClientError> {
-        self.get_request(key.into(), 0, consistency, true).await
+        let request = v1::GetRequest {
+            key: key.into(),
+            consistency: consistency.into(),
+            keys_only: true,
+            revision: 0,
+        };
+        self.get_with(request).await
     }
 
     /// Lists one page of a prefix's direct children, as if the keys were paths in a directory tree.
@@ -290,20 +302,13 @@ impl Client {
         Ok(response.await?.0)
     }
 
-    async fn get_request(
-        &self,
-        key: Bytes,
-        revision: u64,
-        consistency: Consistency,
-        keys_only: bool,
-    ) -> Result<GetResult, ClientError> {
-        let request = v1::GetRequest {
-            key,
-            consistency: consistency.into(),
-            keys_only,
-            revision,
-        };
-        let (header, response) = self.call(read_kind(consistency), 0, request).await?;
+    /// Like [`Client::get`], with all options of the call.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Client::get_at`].
+    pub async fn get_with(&self, request: v1::GetRequest) -> Result<GetResult, ClientError> {
+        let (header, response) = self.call(read_kind(request.consistency()), 0, request).await?;
         let found = response.found.then(|| VersionedValue {
             value: response.value,
             metadata: response.metadata.unwrap_or_default(),

@@ -68,8 +68,7 @@ impl Lock<'_> {
     /// returns the cause. The caller must then stop its work, and close or drop the session. Cancel-safe.
     pub async fn lost(&self) -> ClientError {
         tokio::select! {
-            error = self.session.wait_expiring() => error,
-            error = self.session.ended() => error,
+            error = self.session.lost() => error,
             deleted = self.session.wait_for_delete(&self.key, self.create_revision) => {
                 deleted.err().unwrap_or(ClientError::LockLost)
             }

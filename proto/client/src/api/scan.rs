@@ -94,6 +94,7 @@ impl Client {
         let failures = vec![EndpointFailure {
             endpoint,
             kind: FailureKind::Broken,
+            reason: None,
             cause: format!("{cause}; {FAILURES_MAX} attempts were interrupted, use `Client::scan` to resume"),
         }];
         Err(ClientError::Unavailable { failures })
@@ -118,11 +119,12 @@ impl Client {
 }
 
 impl Scan {
-    /// Returns the next row, or `None` after the last one.
+    /// Returns the next row, or `None` after the last one. Cancel-safe.
     ///
     /// # Errors
     ///
-    /// An error stops the scan, and later calls return `None`. [`Scan::position`] shows how far it got.
+    /// An error stops the scan, and later calls return `None`, unless you call [`Scan::resume`].
+    /// [`Scan::position`] shows how far it got.
     ///
     /// - [`ClientError::ScanInterrupted`]: its revision was compacted, or its streams keep failing.
     /// - [`ClientError::Unavailable`]: no member served it within the timeout.
@@ -147,6 +149,13 @@ impl Scan {
                 self.stream = None;
                 return Err(error);
             }
+        }
+    }
+
+    /// Makes a scan that has failed try again, after its last row and at the same revision.
+    pub fn resume(&mut self) {
+        if std::mem::take(&mut self.failed) {
+            self.failures = 0;
         }
     }
 
@@ -192,8 +201,8 @@ impl Scan {
         let Some(stream) = &mut self.stream else {
             return Ok(());
         };
-        let timeout = self.client.inner.options.timeout;
-        let deadline = self.client.inner.options.deadline;
+        let timeout = self.client.options.timeout;
+        let deadline = self.client.options.deadline;
         let endpoint = stream.endpoint.clone();
         let next = stream.responses.message();
         let cause = match stream.connection.wait(timeout, deadline, next).await {
@@ -219,7 +228,7 @@ impl Scan {
             return Err(self.interrupted(&endpoint, FailureKind::Broken, cause));
         }
         self.last_cause = cause;
-        let options = &self.client.inner.options;
+        let options = &self.client.options;
         tokio::time::sleep(full_jitter(
             options.backoff_base,
             options.backoff_max,
@@ -324,11 +333,7 @@ impl Scan {
             }
             Some(reason) if reason.is_transient() || is_redirected_read(kind, &error) => {
                 if let Some(leader) = &error.leader {
-                    self.client.inner.pool.set_leader(
-                        leader.id,
-                        &leader.endpoint,
-                        &self.client.inner.options,
-                    );
+                    self.client.inner.pool.set_leader(leader.id, &leader.endpoint);
                 }
                 Ok(error.message)
             }
@@ -348,6 +353,7 @@ impl Scan {
             let failure = EndpointFailure {
                 endpoint,
                 kind,
+                reason: None,
                 cause,
             };
             return ClientError::Unavailable {

@@ -128,6 +128,15 @@ impl Session {
         cause.and_then(Result::ok).unwrap_or(ClientError::SessionEnded)
     }
 
+    /// Like [`Session::ended`], but also returns when renewals have failed for so long that the lease could
+    /// expire within [`Session::grace_period`].
+    pub async fn lost(&self) -> ClientError {
+        tokio::select! {
+            error = self.wait_expiring() => error,
+            error = self.ended() => error,
+        }
+    }
+
     /// Revokes the lease, which deletes the session's keys and releases its locks.
     ///
     /// # Errors
@@ -164,7 +173,7 @@ impl Session {
     }
 
     /// Waits until only the grace period of the lease is guaranteed.
-    pub(super) async fn wait_expiring(&self) -> ClientError {
+    async fn wait_expiring(&self) -> ClientError {
         let ttl = self.ttl;
         let elapsed = self.ttl - self.grace_period();
         let end = || *self.renewed_at.borrow() + elapsed;
@@ -236,7 +245,6 @@ impl Retrier {
 
     fn has_time(&self) -> bool {
         self.client
-            .inner
             .options
             .deadline
             .is_none_or(|at| at > Instant::now() + RETRY_DELAY)

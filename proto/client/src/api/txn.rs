@@ -30,6 +30,12 @@ pub struct Transaction {
     /// `None` deletes the key.
     writes: BTreeMap<Bytes, Option<Bytes>>,
     has_conflict: bool,
+    /// When this attempt has started.
+    started: Instant,
+    /// Number of earlier attempts.
+    conflicts: u32,
+    /// No attempt starts after this time.
+    deadline: Instant,
 }
 
 /// Result of a read in a transaction.
@@ -76,12 +82,8 @@ impl Client {
         // With `AsyncFnMut`, the compiler cannot prove that the future is `Send` if the closure borrows.
         body: impl AsyncFnOnce(&mut Transaction) -> Result<T, E> + Clone,
     ) -> Result<T, E> {
-        let options = &self.inner.options;
-        let deadline = options.end_of(options.timeout);
-        let mut conflicts = 0;
+        let mut txn = Transaction::new(self.clone());
         loop {
-            let started = Instant::now();
-            let mut txn = Transaction::new(self.clone());
             let result = body.clone()(&mut txn).await;
             if !txn.has_conflict {
                 let value = result?;
@@ -89,17 +91,7 @@ impl Client {
                     return Ok(value);
                 }
             }
-            // The competing transactions probably take about as long as this one.
-            let pause = full_jitter(
-                started.elapsed(),
-                options.backoff_max,
-                conflicts.min(DOUBLINGS_MAX),
-            );
-            if Instant::now() + pause >= deadline {
-                return Err(ClientError::Conflict.into());
-            }
-            tokio::time::sleep(pause).await;
-            conflicts += 1;
+            txn.start_again().await?;
         }
     }
 
@@ -153,8 +145,13 @@ impl Client {
 }
 
 impl Transaction {
-    fn new(client: Client) -> Self {
+    /// Starts a transaction for a caller that runs the loop of [`Client::transaction`] itself.
+    #[doc(hidden)]
+    pub fn new(client: Client) -> Self {
         Self {
+            started: Instant::now(),
+            conflicts: 0,
+            deadline: client.options.end_of(client.options.timeout),
             client,
             revision: 0,
             reads: BTreeMap::new(),
@@ -232,10 +229,43 @@ impl Transaction {
         })
     }
 
+    /// Whether a get has failed with [`ClientError::Conflict`].
+    #[doc(hidden)]
+    pub fn has_conflict(&self) -> bool {
+        self.has_conflict
+    }
+
+    /// Waits after a conflict, and then forgets all reads and writes.
+    ///
+    /// # Errors
+    ///
+    /// [`ClientError::Conflict`] if no time is left.
+    #[doc(hidden)]
+    pub async fn start_again(&mut self) -> Result<(), ClientError> {
+        // The competing transactions probably take about as long as this one.
+        let doublings = self.conflicts.min(DOUBLINGS_MAX);
+        let pause = full_jitter(self.started.elapsed(), self.client.options.backoff_max, doublings);
+        if Instant::now() + pause >= self.deadline {
+            return Err(ClientError::Conflict);
+        }
+        tokio::time::sleep(pause).await;
+        *self = Self {
+            conflicts: self.conflicts + 1,
+            deadline: self.deadline,
+            ..Self::new(self.client.clone())
+        };
+        Ok(())
+    }
+
     /// Returns false after a conflict.
-    async fn commit(&self) -> Result<bool, ClientError> {
-        if self.writes.is_empty() {
-            return Ok(true);
+    ///
+    /// # Errors
+    ///
+    /// Those of all [writes](ClientError#writes).
+    #[doc(hidden)]
+    pub async fn commit(&self) -> Result<bool, ClientError> {
+        if self.has_conflict || self.writes.is_empty() {
+            return Ok(!self.has_conflict);
         }
         let writes = Vec::from_iter(self.writes.iter().map(|(key, value)| match value {
             Some(value) => RequestOp::put(key.clone(), value.clone()),

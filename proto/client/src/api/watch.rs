@@ -49,6 +49,8 @@ pub struct Watch {
     stream: Option<WatchStream>,
     /// At most one task, which opens the stream. It continues if the caller cancels [`Watch::next`].
     opening: JoinSet<Result<WatchStream, ClientError>>,
+    /// Whether `opening` replaces a task that had given up while the caller was away.
+    is_reopening: bool,
     /// Whether a progress request has no response yet. A new stream repeats it.
     awaits_progress: bool,
     failures: Option<StreamFailures>,
@@ -94,6 +96,7 @@ impl Client {
             },
             stream: None,
             opening: JoinSet::new(),
+            is_reopening: false,
             awaits_progress: false,
             failures: None,
         }
@@ -126,6 +129,24 @@ impl Watch {
                 }
             }
         }
+    }
+
+    /// Waits until a member has accepted the watch, so that it misses no later write. Call it before the
+    /// first [`Watch::next`], whose update without events it replaces.
+    ///
+    /// # Errors
+    ///
+    /// As for [`Watch::next`].
+    pub async fn start(&mut self) -> Result<(), ClientError> {
+        while self.stream.as_ref().is_none_or(|stream| stream.created.is_some()) {
+            self.receive().await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the revision up to which the watch has returned all events; 0 while that is not known yet.
+    pub fn revision(&self) -> u64 {
+        self.request.start_revision.cast_unsigned().saturating_sub(1)
     }
 
     /// Like [`Watch::next`], but skips progress notifications, so it returns at least one event.
@@ -162,7 +183,7 @@ impl Watch {
             }
             return Ok(None);
         };
-        let response = match stream.receive(self.client.inner.options.deadline).await? {
+        let response = match stream.receive(self.client.options.deadline).await? {
             Ok(response) => response,
             Err(status) => {
                 let endpoint = stream.endpoint.clone();
@@ -199,8 +220,14 @@ impl Watch {
     }
 
     async fn open(&mut self) -> Result<WatchStream, ClientError> {
-        if self.opening.is_empty() {
-            let options = &self.client.inner.options;
+        let mut opened = self.opening.try_join_next();
+        // The outage may be long over. One more try is enough, or a caller that polls would never hear of it.
+        if matches!(opened, Some(Ok(Err(ClientError::Unavailable { .. })))) && !self.is_reopening {
+            self.is_reopening = true;
+            opened = None;
+        }
+        if opened.is_none() && self.opening.is_empty() {
+            let options = &self.client.options;
             let backoff = self.failures.map_or(Duration::ZERO, |failures| {
                 full_jitter(options.backoff_base, options.backoff_max, failures.count - 1)
             });
@@ -211,7 +238,11 @@ impl Watch {
                 WatchStream::open(&client, &request).await
             });
         }
-        match self.opening.join_next().await {
+        if opened.is_none() {
+            opened = self.opening.join_next().await;
+        }
+        self.is_reopening = false;
+        match opened {
             Some(Ok(opened)) => opened,
             Some(Err(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
             // The runtime shuts down.
@@ -227,7 +258,7 @@ impl Watch {
         opened_at: Instant,
         status: &Status,
     ) -> Result<(), ClientError> {
-        let timeout = self.client.inner.options.timeout;
+        let timeout = self.client.options.timeout;
         self.client.inner.pool.failed(endpoint);
         // A stream that has lasted for the timeout was healthy, even without an update.
         if opened_at.elapsed() >= timeout {
@@ -348,6 +379,7 @@ fn unavailable(endpoint: &Endpoint, kind: FailureKind, cause: String) -> ClientE
         failures: vec![EndpointFailure {
             endpoint,
             kind,
+            reason: None,
             cause,
         }],
     }

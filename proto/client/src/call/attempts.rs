@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use nezha_api::errors::{ApiError, Reason};
 use nezha_api::transfer_time;
 use nezha_api::v1::WriteId;
 use tokio::time::Instant;
@@ -79,6 +80,7 @@ struct Call<'a, T> {
     kind: CallKind,
     request_bytes: usize,
     write: Option<Resolvable<T>>,
+    started: Instant,
     /// Attempts start until this time.
     deadline: Instant,
     /// Includes the transfer time, which an attempt gets only after it has connected.
@@ -105,13 +107,14 @@ impl<'a, T> Call<'a, T> {
         write: Option<Resolvable<T>>,
         until: Option<Instant>,
     ) -> Self {
-        let options = &client.inner.options;
+        let options = &client.options;
         let end_of = |timeout| until.unwrap_or_else(|| options.end_of(timeout));
         Self {
             client,
             kind,
             request_bytes,
             write,
+            started: Instant::now(),
             deadline: end_of(options.timeout),
             transfer_deadline: end_of(options.timeout + transfer_time(request_bytes)),
             failures: Vec::new(),
@@ -125,20 +128,21 @@ impl<'a, T> Call<'a, T> {
     }
 
     fn attempt_time_min(&self) -> Duration {
-        (self.client.inner.options.timeout / 10).clamp(Duration::from_millis(1), ATTEMPT_TIME_MIN)
+        (self.client.options.timeout / 10).clamp(Duration::from_millis(1), ATTEMPT_TIME_MIN)
     }
 
     /// Returns the timeout of an attempt, doubled this number of times.
     fn doubled_timeout(&self, doublings: u32) -> Duration {
-        let first = self.client.inner.options.attempt_timeout;
+        let first = self.client.options.attempt_timeout;
         first.saturating_mul(1 << doublings.min(8))
     }
 
     /// Returns the endpoint of the next attempt. Backs off after a round in which all endpoints have failed.
     ///
-    /// Errors: `Unavailable` at the deadline; `Refused` if no reachable member supports the call.
+    /// Errors: `Unavailable` at the deadline; `Refused` if no reachable member supports the call, or if
+    /// another cluster has taken over.
     async fn next_endpoint(&mut self) -> Result<Arc<Endpoint>, ClientError> {
-        let options = &self.client.inner.options;
+        let options = &self.client.options;
         let pool = &self.client.inner.pool;
         let follow_leader = matches!(self.kind, CallKind::Write | CallKind::Read);
         loop {
@@ -157,6 +161,9 @@ impl<'a, T> Call<'a, T> {
             {
                 return Err(refusal);
             }
+            if let Some(refusal) = self.refusal_of_other_cluster() {
+                return Err(refusal);
+            }
             if !pool.knows_cluster_id() && self.failures.iter().all(is_unreachable) {
                 (options.on_unreachable)(&self.failures);
             }
@@ -168,6 +175,22 @@ impl<'a, T> Call<'a, T> {
         }
     }
 
+    /// Returns an error if only members of another cluster respond. While a name is merely outdated, as when
+    /// pods swap addresses, members of the own cluster respond too. They get the connect timeout for that.
+    fn refusal_of_other_cluster(&self) -> Option<ClientError> {
+        let has_waited = self.started.elapsed() >= self.client.inner.pool.options.connect_timeout;
+        let is_foreign = |failure: &&EndpointFailure| failure.reason == Some(Reason::WrongMember);
+        let is_gone = |failure: &EndpointFailure| has_waited && failure.kind == FailureKind::Unreachable;
+        let foreign = self.failures.iter().find(is_foreign)?;
+        let mut others = self.failures.iter().filter(|failure| !is_foreign(failure));
+        let text = "this address now belongs to another cluster, and no member of the client's own responds. A \
+                    restore or `kvd recover` changes the cluster id, and may take back writes. Next: create a \
+                    new client, and read again whatever the program has cached";
+        others
+            .all(is_gone)
+            .then(|| ClientError::refused(&foreign.endpoint, Reason::WrongMember, text))
+    }
+
     /// Sends the request once, and waits for its response, or for its outcome from another member.
     async fn send<F: Future<Output = Result<Response<T>, Status>>>(
         &mut self,
@@ -175,7 +198,7 @@ impl<'a, T> Call<'a, T> {
         send: &impl Fn(Arc<Connection>, Duration, Option<WriteId>) -> F,
     ) -> Outcome<T> {
         let client = self.client;
-        let options = &client.inner.options;
+        let options = &client.options;
         let PreparedAttempt {
             endpoint, connection, ..
         } = attempt;
@@ -212,7 +235,7 @@ impl<'a, T> Call<'a, T> {
                 if let Some((responder, response)) = resolved {
                     return Outcome::Response(responder, response);
                 }
-                self.record_failure(endpoint, FailureKind::TimedOut, NO_EFFECT.to_owned());
+                self.record_failure(endpoint, FailureKind::TimedOut, None, NO_EFFECT.to_owned());
                 connection.forget_position();
                 return Outcome::Retry;
             }
@@ -254,7 +277,13 @@ impl<'a, T> Call<'a, T> {
             Some(0) => _ = self.tried.pop(),
             Some(_) => {
                 // A member that lags signs each new token with a replaced key.
-                self.record_failure(endpoint, FailureKind::NotServing, rejection.message().to_owned());
+                let reason = ApiError::from_status(rejection).reason;
+                self.record_failure(
+                    endpoint,
+                    FailureKind::NotServing,
+                    reason,
+                    rejection.message().to_owned(),
+                );
                 self.client.inner.pool.failed(endpoint);
             }
         }
@@ -320,17 +349,18 @@ impl<'a, T> Call<'a, T> {
             AttemptError::Final(error) => Err(error),
             AttemptError::Retryable {
                 kind,
+                reason,
                 cause,
                 leader,
                 pause,
             } => {
-                let inner = &self.client.inner;
-                self.record_failure(endpoint, kind, cause);
+                let pool = &self.client.inner.pool;
+                self.record_failure(endpoint, kind, reason, cause);
                 if kind == FailureKind::NoLeader {
-                    inner.pool.forget_leader(endpoint);
+                    pool.forget_leader(endpoint);
                 }
                 if let Some(leader) = leader {
-                    inner.pool.set_leader(leader.id, &leader.endpoint, &inner.options);
+                    pool.set_leader(leader.id, &leader.endpoint);
                 }
                 self.pause = self.pause.max(pause);
                 Ok(())
@@ -338,10 +368,17 @@ impl<'a, T> Call<'a, T> {
         }
     }
 
-    fn record_failure(&mut self, endpoint: &Endpoint, kind: FailureKind, cause: String) {
+    fn record_failure(
+        &mut self,
+        endpoint: &Endpoint,
+        kind: FailureKind,
+        reason: Option<Reason>,
+        cause: String,
+    ) {
         let failure = EndpointFailure {
             endpoint: endpoint.address().to_owned(),
             kind,
+            reason,
             cause,
         };
         match self

@@ -9,7 +9,10 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use nezha_api::codec::{AnyMessage, Method, decode};
 use nezha_api::errors::is_timeout;
-use nezha_api::v1::{OutcomeServiceMethods, ResolveRequest, ResolveResponse, ResponseHeader};
+use nezha_api::v1::{
+    ClusterServiceMethods, MemberListRequest, MemberListResponse, OutcomeServiceMethods, ResolveRequest,
+    ResolveResponse, ResponseHeader,
+};
 use prost::Message;
 use tokio::time::Instant;
 use tonic::{Response, Status};
@@ -178,6 +181,12 @@ impl Client {
             } = self
                 .connect_and_log_in(endpoint, remaining(), timeout, deadline)
                 .await?;
+            if self.options.sync_interval.is_some() && !self.inner.pool.knows_cluster_id() {
+                let timeout = timeout.min(remaining());
+                if let Err(status) = Box::pin(self.discover(&connection, timeout)).await {
+                    return Err(unsent_error(endpoint, generation, &status, timeout).await);
+                }
+            }
             let prepared = |connection, write| PreparedAttempt {
                 endpoint,
                 connection,
@@ -192,7 +201,7 @@ impl Client {
             match self
                 .inner
                 .write_ids
-                .next(&connection, bytes, timeout, self.inner.options.deadline)
+                .next(&connection, bytes, timeout, self.options.deadline)
                 .await
             {
                 Ok(sent) => return Ok(prepared(connection, Some(sent))),
@@ -203,6 +212,29 @@ impl Client {
         }
     }
 
+    /// Learns the members that the one at `connection` knows. Errors: it does not respond.
+    async fn discover(&self, connection: &Connection, timeout: Duration) -> Result<(), Status> {
+        let pool = &self.inner.pool;
+        let asking = connection.discovered.get_or_try_init(|| async {
+            let request = MemberListRequest { local: true };
+            let request = UnaryRequest::new(ClusterServiceMethods::MEMBER_LIST, request);
+            match request.send(&connection.channel, None, None).await {
+                // After the first call, the client gets the leader's list, which this one must not replace.
+                Ok(response) if !pool.knows_cluster_id() => {
+                    pool.set_members(&response.into_inner().downcast::<MemberListResponse>().members);
+                }
+                Err(status) if needs_new_connection(&status) => return Err(status),
+                // If the member refuses, the call itself reports why.
+                _ => {}
+            }
+            Ok(())
+        });
+        let asked = connection.wait(timeout, self.options.deadline, asking).await;
+        asked
+            .unwrap_or_else(|| Err(Status::deadline_exceeded("")))
+            .copied()
+    }
+
     /// Connects to `endpoint`, and logs in if that is due. `remaining` is the time until `deadline`.
     pub(crate) async fn connect_and_log_in(
         &self,
@@ -211,7 +243,7 @@ impl Client {
         login_timeout: Duration,
         deadline: Instant,
     ) -> Result<OpenConnection, AttemptError> {
-        let options = &self.inner.options;
+        let options = &self.options;
         let connected = endpoint.connect(options.connect_timeout.min(remaining)).await;
         let open = connected.map_err(|cause| AttemptError::retryable(FailureKind::Unreachable, cause))?;
         let connection = &open.connection;
@@ -237,7 +269,7 @@ impl Client {
         if header.leader_id != 0 {
             self.inner
                 .pool
-                .set_leader(header.leader_id, &header.leader_endpoint, &self.inner.options);
+                .set_leader(header.leader_id, &header.leader_endpoint);
         }
         self.sync_if_due();
         Ok(header)

@@ -392,6 +392,126 @@ async fn read_timeout_is_retried_at_another_endpoint() {
 }
 
 #[tokio::test]
+async fn a_clone_with_a_short_timeout_leaves_a_hung_member_in_time() {
+    let hanging = Server::with_get(hang()).await;
+    let named = hanging.endpoint.clone();
+    let get = respond(move |_, _| {
+        Ok(GetResponse {
+            header: header(&named),
+            ..value("v")
+        })
+    });
+    let healthy = Server::with_get(get).await;
+    let client = client(&[&healthy.endpoint]);
+    with_stopped_clock(async {
+        // The response names the hanging server as the leader.
+        client.get("k").await.unwrap();
+        let timeout = options().attempt_timeout / 2;
+        let hasty = client.with_timeout(timeout, Some(Instant::now() + timeout));
+        let (get, ()) = tokio::join!(hasty.get("k"), async {
+            wait_for(&hanging, |counts| counts.gets.load(Ordering::SeqCst) > 0).await;
+            tokio::time::advance(timeout * 3 / 5).await;
+        });
+        assert_eq!(get.unwrap().unwrap(), "v");
+    })
+    .await;
+    assert_eq!((hanging.gets(), healthy.gets()), (1, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_timeout_of_a_clone_does_not_change_the_original() {
+    let client = client(&[&closed_endpoint().await]);
+    let hasty = client.with_timeout(Duration::from_secs(5), None);
+    for (client, seconds) in [(hasty, 5.0), (client, options().timeout.as_secs_f64())] {
+        let start = Instant::now();
+        let error = client.get("k").await.unwrap_err();
+        assert!(matches!(error, ClientError::Unavailable { .. }), "{error}");
+        assert_eq!(start.elapsed().as_secs_f64().round(), seconds);
+    }
+}
+
+/// Starts a server that rejects each get and put like a member of another cluster.
+async fn foreign_member() -> Server {
+    let rejection = || Status::from(errors::wrong_member("n1", "belongs to another cluster"));
+    Server::start(Script {
+        get: respond(move |_, _| Err(rejection())),
+        put: respond(move |_, _| Err(rejection())),
+        ..Script::default()
+    })
+    .await
+}
+
+fn assert_refused_by_other_cluster(error: &ClientError) {
+    assert!(matches!(error, ClientError::Refused { .. }), "{error:?}");
+    assert_eq!(error.reason(), Some(Reason::WrongMember));
+    assert!(error.to_string().contains("create a new client"), "{error}");
+}
+
+#[tokio::test]
+async fn a_call_is_refused_at_once_if_all_endpoints_belong_to_another_cluster() {
+    let servers = [foreign_member().await, foreign_member().await];
+    let client = client(&[&servers[0].endpoint, &servers[1].endpoint]);
+    with_stopped_clock(async {
+        assert_refused_by_other_cluster(&client.get("k").await.unwrap_err());
+        assert_refused_by_other_cluster(&client.put("k", "v").await.unwrap_err());
+    })
+    .await;
+    for server in servers {
+        assert_eq!((server.gets(), server.puts()), (1, 1));
+    }
+}
+
+/// Returns a client whose calls outlast its connect timeout by far.
+fn patient_client(endpoints: &[&str]) -> Client {
+    let options = ClientOptions {
+        timeout: Duration::from_hours(1),
+        ..options()
+    };
+    Client::connect(endpoints, options).unwrap()
+}
+
+/// Advances the clock by the connect timeout once a get has started its second round at `foreign`.
+async fn pass_connect_timeout(foreign: &Server) {
+    wait_for(foreign, |counts| counts.gets.load(Ordering::SeqCst) >= 2).await;
+    advance_clock(options().connect_timeout).await;
+}
+
+#[tokio::test]
+async fn unreachable_members_get_the_connect_timeout_before_another_cluster_ends_a_call() {
+    let foreign = foreign_member().await;
+    let client = patient_client(&[&foreign.endpoint, &closed_endpoint().await]);
+    let start = Instant::now();
+    let (get, ()) = tokio::join!(client.get("k"), pass_connect_timeout(&foreign));
+    assert_refused_by_other_cluster(&get.unwrap_err());
+    assert!(start.elapsed() >= options().connect_timeout);
+}
+
+#[tokio::test]
+async fn another_cluster_ends_no_call_while_a_member_of_the_own_responds() {
+    let foreign = foreign_member().await;
+    let (elect, elected) = tokio::sync::watch::channel(false);
+    let own = Server::with_get(respond(move |_, _| {
+        let no_leader = || errors::not_leader("n2", 2, None).into();
+        elected.borrow().then(|| value("v")).ok_or_else(no_leader)
+    }))
+    .await;
+    let client = patient_client(&[&foreign.endpoint, &own.endpoint]);
+    let election = async {
+        pass_connect_timeout(&foreign).await;
+        let rounds = foreign.gets() + 2;
+        while foreign.gets() < rounds {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        elect.send(true).unwrap();
+        std::future::pending().await
+    };
+    tokio::select! {
+        get = client.get("k") => assert_eq!(get.unwrap().unwrap(), "v"),
+        () = election => {}
+    }
+}
+
+#[tokio::test]
 async fn stale_reads_use_the_configured_endpoints() {
     let leader = Server::with_get(respond(|_, _| Ok(value("new")))).await;
     let named = leader.endpoint.clone();

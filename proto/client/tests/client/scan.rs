@@ -9,7 +9,7 @@ use nezha_api::v1::{Consistency, GetResponse, ResponseHeader, Row, ScanRequest, 
 use nezha_client::{Client, ClientError, ClientOptions};
 use tonic::Status;
 
-use crate::support::{Chunks, Script, Server, header, respond};
+use crate::support::{Chunks, Script, Server, header, respond, with_stopped_clock};
 
 fn client(server: &Server) -> Client {
     let options = ClientOptions {
@@ -262,4 +262,53 @@ async fn scan_fails_if_every_stream_fails() {
         matches!(error, Some(ClientError::Unavailable { .. })),
         "{error:?}"
     );
+}
+
+#[tokio::test]
+async fn a_failed_scan_resumes_after_its_last_row_with_new_attempts() {
+    // The scan gives up after five streams, and then needs three more.
+    let scan = respond(|nth, request: ScanRequest| {
+        if nth == 1 {
+            return Ok(chunks(vec![chunk(5, &["a"], false)]));
+        }
+        assert_eq!((request.resume_key, request.revision), ("a".into(), 5));
+        Ok(chunks(Vec::from_iter((nth == 8).then(|| chunk(5, &["b"], true)))))
+    });
+    let server = Server::with_scan(scan).await;
+    let mut scan = client(&server).scan(ScanRequest::default());
+    assert_eq!(scan.next().await.unwrap().unwrap().key, "a");
+    let error = scan.next().await.unwrap_err();
+    assert!(matches!(error, ClientError::ScanInterrupted { .. }), "{error:?}");
+    assert_eq!((scan.next().await.unwrap(), server.scans()), (None, 5));
+
+    scan.resume();
+    assert_eq!(scan.next().await.unwrap().unwrap().key, "b");
+    // A scan that has ended does not start again.
+    scan.resume();
+    assert_eq!((scan.next().await.unwrap(), server.scans()), (None, 8));
+}
+
+/// Regression: eight unread scans used up the window of the connection.
+#[tokio::test]
+async fn unread_scans_do_not_block_other_calls() {
+    let endless = respond(|_, _| {
+        let mut large = chunk(5, &["a"], false).unwrap();
+        large.rows[0].value = vec![0; 1 << 20].into();
+        Ok(Box::pin(tokio_stream::iter(std::iter::repeat(Ok(large)))) as Chunks)
+    });
+    let server = Server::with_scan(endless).await;
+    let client = client(&server);
+    with_stopped_clock(async {
+        let mut scans = Vec::new();
+        for _ in 0..16 {
+            let mut scan = client.scan(ScanRequest::default());
+            // Meanwhile, the server fills the windows of the earlier scans.
+            for _ in 0..3 {
+                assert_eq!(scan.next().await.unwrap().unwrap().value.len(), 1 << 20);
+            }
+            scans.push(scan);
+        }
+    })
+    .await;
+    assert_eq!(server.scans(), 16);
 }

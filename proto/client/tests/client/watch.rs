@@ -247,3 +247,59 @@ async fn a_progress_request_is_repeated_and_a_drop_cancels_the_stream() {
     drop(fixture.watch);
     timeout(PATIENCE, call.responses.closed()).await.unwrap();
 }
+
+#[tokio::test]
+async fn start_waits_for_a_member_and_the_revision_follows_the_updates() {
+    // Without a start revision, the watch starts after the member's revision.
+    for (start_revision, before, started) in [(0, 0, 5), (3, 2, 2)] {
+        let mut fixture = Fixture::new(start_revision).await;
+        assert_eq!(fixture.watch.revision(), before);
+        let call = tokio::select! {
+            call = fixture.calls.recv() => call.unwrap(),
+            result = fixture.watch.start() => panic!("unexpected {result:?}"),
+        };
+        for response in [created(5), events(&[6, 7]), progress(20)] {
+            call.responses.send(Ok(response)).await.unwrap();
+        }
+        fixture.watch.start().await.unwrap();
+        assert_eq!(fixture.watch.revision(), started);
+        assert_eq!(fixture.next().await.unwrap(), (7, vec![6, 7]));
+        assert_eq!(fixture.watch.revision(), 7);
+        assert_eq!(fixture.next().await.unwrap(), (20, vec![]));
+        assert_eq!(fixture.watch.revision(), 20);
+    }
+}
+
+impl Fixture {
+    /// Lets the watch open a stream, which gets no response until the timeout while the caller is away.
+    async fn miss_outage(&mut self) {
+        let call = tokio::select! {
+            call = self.calls.recv() => call.unwrap(),
+            update = self.watch.next() => panic!("unexpected {update:?}"),
+        };
+        advance_clock(PATIENCE * 2).await;
+        call.responses.closed().await;
+        let tasks = tokio::runtime::Handle::current().metrics();
+        // The task that opens the stream ends after its connection, and nothing else runs by then.
+        while tasks.num_alive_tasks() > 0 {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_watch_resumes_even_if_its_caller_was_away_during_the_outage() {
+    let mut fixture = Fixture::new(3).await;
+    fixture.miss_outage().await;
+    fixture.accept(3, vec![created(9), events(&[3])]).await;
+    assert_eq!(fixture.next().await.unwrap(), (3, vec![3]));
+}
+
+#[tokio::test]
+async fn a_caller_that_only_polls_learns_of_a_lasting_outage() {
+    let mut fixture = Fixture::new(3).await;
+    fixture.miss_outage().await;
+    fixture.miss_outage().await;
+    let error = fixture.next().await.unwrap_err();
+    assert!(matches!(error, ClientError::Unavailable { .. }), "{error}");
+}

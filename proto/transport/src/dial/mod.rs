@@ -60,8 +60,11 @@ pub struct Dialer {
     peers: Option<Arc<Peers>>,
     greeter: Option<Arc<dyn Greeter>>,
     has_only_small_messages: bool,
+    on_connected: Option<OnConnected>,
     traffic: Traffic,
 }
+
+type OnConnected = Arc<dyn Fn(&TcpStream) + Send + Sync>;
 
 #[derive(Clone)]
 enum Kind {
@@ -84,6 +87,7 @@ impl Dialer {
             peers: None,
             greeter: None,
             has_only_small_messages: false,
+            on_connected: None,
             traffic: Traffic {
                 transferred: Arc::default(),
                 on_received: drop,
@@ -152,6 +156,13 @@ impl Dialer {
         self
     }
 
+    /// Calls this function with each new socket of a client.
+    #[doc(hidden)]
+    pub fn with_socket_observer(mut self, on_connected: OnConnected) -> Dialer {
+        self.on_connected = Some(on_connected);
+        self
+    }
+
     /// Returns a dialer that uses `dial`.
     #[doc(hidden)]
     pub fn by(dial: Arc<dyn Dial>) -> Dialer {
@@ -194,9 +205,14 @@ impl Dialer {
     /// or else with the CAs of the operating system.
     #[doc(hidden)]
     pub fn for_endpoints(&self, endpoints: &[String]) -> Result<Dialer, TlsError> {
-        let is_secure = endpoints.iter().any(|endpoint| endpoint.starts_with("https://"));
+        let is_secure = endpoints
+            .iter()
+            .any(|endpoint| endpoint.trim_start().starts_with("https://"));
         match self.kind {
-            Kind::Tcp(None) if is_secure => TlsConnector::new(ConnectorOptions::default()).map(Dialer::tls),
+            Kind::Tcp(None) if is_secure => Ok(Dialer {
+                kind: Kind::Tcp(Some(TlsConnector::new(ConnectorOptions::default())?)),
+                ..self.clone()
+            }),
             _ => Ok(self.clone()),
         }
     }
@@ -334,6 +350,9 @@ impl Connector {
         http.set_connect_timeout(Some(self.accept_timeout));
         let stream = http.call(uri.clone()).await.map_err(io::Error::other)?;
         set_socket_options(stream.inner())?;
+        if let Some(on_connected) = &self.dialer.on_connected {
+            on_connected(stream.inner());
+        }
         Ok(stream.into_inner())
     }
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use socket2::SockRef;
 use tokio::net::{TcpStream, lookup_host};
 
 use super::addresses::Addresses;
@@ -66,6 +65,10 @@ impl Peers {
 /// One port of another member.
 pub(super) struct Peer {
     addr: String,
+    #[cfg_attr(
+        not(target_os = "linux"),
+        expect(dead_code, reason = "members run only on Linux")
+    )]
     ack_timeout: Duration,
     pub(super) addresses: Addresses,
     pub(super) attempts: Arc<Attempts<Box<dyn ByteStream>>>,
@@ -80,7 +83,8 @@ impl Peer {
         let candidates = self.addresses.resolve(lookup).await?;
         let stream = self.addresses.connect_any(candidates, TcpStream::connect).await?;
         set_socket_options(&stream)?;
-        SockRef::from(&stream).set_tcp_user_timeout(Some(self.ack_timeout))?;
+        #[cfg(target_os = "linux")]
+        socket2::SockRef::from(&stream).set_tcp_user_timeout(Some(self.ack_timeout))?;
         Ok(stream)
     }
 }

@@ -40,6 +40,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(15);
 /// Maximum number of unsent bytes in the kernel. Without this limit, the kernel would accept megabytes at
 /// once, and then nothing for minutes although a slow connection makes progress. Small messages would wait
 /// behind these bytes.
+#[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
 
 /// Sets the options of a TCP connection: the kernel sends small messages immediately, and ends the connection
@@ -51,8 +52,13 @@ pub fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
         .with_interval(PROBE_INTERVAL);
     socket.set_tcp_nodelay(true)?;
     socket.set_tcp_keepalive(&probes)?;
-    socket.set_tcp_user_timeout(Some(PROGRESS_TIMEOUT))?;
-    socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)
+    // Clients also run on macOS, where socket2 offers neither option.
+    #[cfg(target_os = "linux")]
+    {
+        socket.set_tcp_user_timeout(Some(PROGRESS_TIMEOUT))?;
+        socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
+    }
+    Ok(())
 }
 
 type Check = Pin<Box<dyn Future<Output = Result<(), Box<dyn Error + Send + Sync>>> + Send>>;
