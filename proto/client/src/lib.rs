@@ -15,6 +15,7 @@
 //! | Write a key that expires | [`Client::put_with_ttl`], [`Client::set_expiry`] | |
 //! | Read or delete keys at one revision | [`Client::batch_get`], [`Client::delete_prefix`] | |
 //! | Change keys atomically | [`Client::batch_write`], [`Client::transaction`] | `bank.rs` |
+//! | Store files of any size | [`files`] | |
 //! | Follow changes | [`Client::watch`] | `discovery.rs` |
 //! | Write keys that vanish with their process | [`Client::session`] | `discovery.rs` |
 //! | Take a lock, or elect a leader | [`Session::lock`] | `election.rs` |
@@ -48,6 +49,7 @@ mod call;
 mod connection;
 mod endpoint;
 mod error;
+pub mod files;
 mod login;
 mod member_call;
 mod options;

@@ -14,7 +14,8 @@ const ELECTION_RETRY_DELAY: Duration = Duration::from_millis(100);
 const LIFECYCLE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The advice for a value that exceeds the limit.
-pub const STORE_IN_PIECES: &str = "store a larger file in pieces, as proto/client/examples/files.rs does";
+pub const STORE_IN_PIECES: &str =
+    "store it as a file, with `kvctl file upload` or a client (docs/using/files.md)";
 
 /// This member is not the leader (`Some`), or knows no leader (`None`). Nothing was proposed.
 pub fn not_leader(node: &str, term: u64, leader: Option<LeaderHint>) -> CallError {
