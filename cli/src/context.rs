@@ -1,6 +1,8 @@
 //! What every command runs with: the client and the output settings.
 
+use std::collections::HashSet;
 use std::io::IsTerminal;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
@@ -9,6 +11,7 @@ use clap::parser::ValueSource;
 use nezha_client::{Client, ClientError, ClientOptions, Credentials, EndpointFailure};
 use nezha_support::shell;
 use parking_lot::{Mutex, MutexGuard};
+use tempfile::NamedTempFile;
 use tokio::time::Instant;
 
 use crate::args::{Format, Global, VERSION};
@@ -32,6 +35,19 @@ const PING_INTERVAL: Duration = Duration::from_secs(2);
 pub struct Progress {
     text: Arc<Mutex<Option<String>>>,
     in_flight: Arc<tokio::sync::Mutex<()>>,
+    temporary_files: Arc<Mutex<HashSet<PathBuf>>>,
+}
+
+/// Until this is dropped, a timeout or an interrupt deletes a file. They exit without running destructors.
+pub struct DeletedAtExit {
+    path: PathBuf,
+    progress: Progress,
+}
+
+impl Drop for DeletedAtExit {
+    fn drop(&mut self) {
+        self.progress.temporary_files.lock().remove(&self.path);
+    }
 }
 
 impl Progress {
@@ -56,10 +72,24 @@ impl Progress {
         self.in_flight.lock().await
     }
 
-    /// Returns the text for an exit. Blocks all further calls, so that the command cannot start writes that
-    /// the text omits.
+    /// Creates a temporary file in `folder`.
+    pub fn temporary_file(&self, folder: &Path) -> std::io::Result<(NamedTempFile, DeletedAtExit)> {
+        let mut paths = self.temporary_files.lock();
+        let file = NamedTempFile::with_prefix_in(".kvctl-", folder)?;
+        let path = file.path().to_owned();
+        paths.insert(path.clone());
+        let progress = self.clone();
+        Ok((file, DeletedAtExit { path, progress }))
+    }
+
+    /// Deletes the temporary files, and returns the text for an exit. Blocks all further calls, so that the
+    /// command cannot start writes that the text omits.
     pub async fn freeze(&self) -> Option<String> {
         let _settled = tokio::time::timeout(EXIT_DELAY_MAX, self.delay_exit()).await;
+        for path in MutexGuard::leak(self.temporary_files.lock()).drain() {
+            // The file may just have got its final name.
+            let _ = std::fs::remove_file(path);
+        }
         MutexGuard::leak(self.text.lock()).take()
     }
 }

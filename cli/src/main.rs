@@ -8,6 +8,7 @@
 mod args;
 mod cmd;
 mod context;
+mod destination;
 mod encoding;
 mod error;
 mod help;
@@ -95,6 +96,7 @@ async fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
         Command::Member(command) => !matches!(command, admin::member::MemberCommand::List),
         Command::Leader(command) => !matches!(command, admin::leader::LeaderCommand::Show),
         Command::Ttl(args) => args.writes(),
+        Command::File(command) => command.writes(),
         Command::Lease(command) => command.writes(),
         Command::Gc(command) => command.writes(),
         Command::User(command) => command.writes(),
@@ -129,6 +131,7 @@ async fn run(cli: Cli, matches: &ArgMatches) -> Result<ExitCode, CliError> {
             | Command::Import(_)
             | Command::Del(_)
             | Command::Txn(_)
+            | Command::File(_)
     );
     // Without this handler, the exit code would be that of the signal. `lock` has its own handler.
     if !matches!(cli.command, Command::Lock(_))
@@ -201,6 +204,7 @@ async fn run_command(
         Command::Backup(command) => cmd::backup::run(context, command).await,
         Command::Import(args) => data::import::run(context, args).await,
         Command::Txn(args) => data::txn::run(context, args).await,
+        Command::File(command) => data::file::run(context, command).await,
         Command::Lease(command) => data::lease::run(context, command).await,
         Command::Health(args) => admin::health::run(context, args).await,
         Command::Status(args) => admin::status::run(context, args).await,

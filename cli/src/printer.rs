@@ -53,8 +53,13 @@ impl Printer {
 
     /// Writes a key on its own line, or `json` in the JSON formats.
     pub fn key<T: Serialize>(&mut self, key: &[u8], json: impl FnOnce() -> T) -> Result<(), CliError> {
+        self.line(&self.encoding.encode(key), json)
+    }
+
+    /// Writes a line of text, or `json` in the JSON formats.
+    pub fn line<T: Serialize>(&mut self, text: &str, json: impl FnOnce() -> T) -> Result<(), CliError> {
         match self.format {
-            Format::Simple | Format::Table => self.write_line(&self.encoding.encode(key)),
+            Format::Simple | Format::Table => self.write_line(text),
             Format::Json | Format::Jsonl => self.write_json(&json())?,
         }
         self.end_row()

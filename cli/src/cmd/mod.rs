@@ -26,7 +26,7 @@ Exit codes:
   10   not all replicas could be compared
   11   the lock was lost
   12   the source changed during an import
-  13   the target changed during an import, or a revert or an undelete left keys alone
+  13   the target changed during an import, or an undo or a copy of a folder left something out
   14   login failed, user required, or permission denied
   130  interrupted
 `lock` and `watch --exec` also pass on the exit code of their command.
@@ -75,6 +75,9 @@ pub enum Command {
     Du(data::tree::DuArgs),
     /// Run a transaction: compare keys, then run one of two request lists atomically
     Txn(data::txn::TxnArgs),
+    /// Upload, download, list and remove files of any size
+    #[command(subcommand, after_help = data::file::EXAMPLES)]
+    File(data::file::FileCommand),
     /// Print each change under a prefix, or run a command for it
     Watch(data::watch::WatchArgs),
     /// Grant, renew, list and revoke leases, which make keys expire

@@ -67,7 +67,7 @@ fn an_oversized_value_is_refused_with_the_limit_of_the_cluster() {
         let output = server.run_with_input(&["put", "k", "-"], &vec![0; bytes]);
         let stderr = &output.is(4, "").stderr;
         assert!(
-            stderr.contains(limit) && stderr.contains("examples/files.rs"),
+            stderr.contains(limit) && stderr.contains("kvctl file upload"),
             "{stderr}"
         );
     }

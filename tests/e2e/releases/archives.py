@@ -5,6 +5,8 @@ served. create.py writes the archive of a new release. Never change an existing 
 
 0.5.0-supplement.tar.xz has two formats that 0.5.0's main archive lacks: a log of version 6, and a backup folder with the file OWNER.
 OWNER names the cluster of the older chain, so a restore that ignores it returns other keys.
+
+files-N.jsonl.xz has the keys of stored files in layout N, as `kvctl scan -w jsonl` prints them.
 """
 
 import contextlib
@@ -87,6 +89,8 @@ class Member(Nezha):
         state["hash"] = self.ok("maintenance/hashkv", {})["hash"]
         leases = (self.ok("lease/timetolive", lease | {"keys": True}) for lease in self.ok("lease/leases", {})["leases"])
         state["leases"] = {lease["ID"]: [lease["grantedTTL"], lease.get("keys")] for lease in leases}
+        names = [json.loads(line)["key"] for line in self.kvctl("file", "ls", "--recursive", "-w", "jsonl").splitlines()]
+        state["files"] = {name: self.kvctl("file", "download", name, "-") for name in names}
         state["alarms"] = self.ok("maintenance/alarm", {})
         state["other_members"] = [each for each in self.ok("cluster/member/list", {})["members"] if each.get("name") != self.name]
         state["auth"] = self.ok("auth/status", {}).get("enabled")

@@ -112,6 +112,16 @@ def write_keys(member, prefix, lease):
     assert member.ok("kv/txn", {"compare": [leased | {"target": "VALUE", "value": "l" * 2000}], "success": operations})["succeeded"]
 
 
+def write_deadlines_and_files(member):
+    """The deadlines must outlast all later releases."""
+    member.kvctl("put", "deadline/changed", "d" * 2000, "--ttl", "100years")
+    member.kvctl("ttl", "deadline/", "--prefix", "--set", "200years")
+    member.kvctl("put", "deadline/expired", "value", "--ttl", "1s")
+    # The archive repeats the state of each revision, so larger files are in testdata/files-1.jsonl.xz.
+    member.kvctl("file", "upload", ROOT / "proto/NOTICE", "files/permanent")
+    member.kvctl("file", "upload", ROOT / "proto/NOTICE", "files/expiring", "--ttl", "200years")
+
+
 def write_log(member):
     import_etcd(member)
     # The leader trims only a large bucket of the history.
@@ -122,6 +132,7 @@ def write_log(member):
     write_keys(member, "anonymous", 20)
     write_users(member)
     write_keys(member, "root", 30)
+    write_deadlines_and_files(member)
     for action in ("ACTIVATE", "DEACTIVATE"):
         member.ok("maintenance/alarm", {"action": action, "memberID": "member", "alarm": "NOSPACE"})
     time.sleep(CHECKPOINT_SECONDS)

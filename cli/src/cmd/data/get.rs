@@ -1,14 +1,12 @@
-use std::fs::File;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use nezha_client::VersionedValue;
 use serde::Serialize;
-use tempfile::NamedTempFile;
 
 use crate::args::{Consistency, Format};
 use crate::context::Context;
+use crate::destination::Destination;
 use crate::encoding::for_terminal;
 use crate::error::CliError;
 use crate::output::{
@@ -82,7 +80,7 @@ pub async fn run(context: &Context, args: GetArgs) -> Result<(), CliError> {
     match (&result.found, format) {
         (Some(found), _) if args.output.is_some() => {
             let path = args.output.as_deref().unwrap_or(Path::new("-"));
-            write_file(path, &found.value)?;
+            write_file(context, path, &found.value)?;
         }
         (found, Format::Json | Format::Jsonl) => {
             let value = found
@@ -156,19 +154,11 @@ fn print_value(
     }
 }
 
-/// Writes a temporary file and renames it, so that an interrupted command leaves no partial file. Only the
-/// user can read it. A link, a pipe or a device at `path` is written to, and stays what it is.
-fn write_file(path: &Path, value: &[u8]) -> Result<(), CliError> {
-    let write = || -> std::io::Result<()> {
-        if path.metadata().is_ok_and(|found| !found.is_file()) {
-            return File::options().write(true).open(path)?.write_all(value);
-        }
-        let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-        let mut file = NamedTempFile::new_in(target.parent().unwrap_or(&target))?;
-        file.write_all(value)?;
-        file.as_file().sync_all()?;
-        file.persist(&target)?;
-        Ok(())
+fn write_file(context: &Context, path: &Path, value: &[u8]) -> Result<(), CliError> {
+    let write = || {
+        let mut destination = Destination::following_links(path, &context.progress)?;
+        destination.write_all(value)?;
+        destination.finish()
     };
     write().map_err(CliError::io(format!("write {}", path.display())))
 }

@@ -3,6 +3,7 @@
 pub mod compact;
 pub mod del;
 mod expired;
+pub mod file;
 pub mod get;
 pub mod history;
 pub mod import;

@@ -1,7 +1,7 @@
 pub mod hint;
 mod parts;
 pub mod range;
-mod tally;
+pub mod tally;
 
 use clap::Args;
 use nezha_api::etcd::DeleteRangeRequest;

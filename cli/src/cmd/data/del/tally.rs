@@ -7,17 +7,17 @@ use super::hint::undo_hint;
 use crate::context::Context;
 
 /// The acknowledged requests of a delete.
-pub(super) struct Tally {
+pub struct Tally {
     range: DeleteRangeRequest,
     /// Number of deleted keys.
-    pub(super) keys: u64,
+    pub keys: u64,
     revisions: Vec<u64>,
     /// `None` if no key was deleted.
     undo: Option<String>,
 }
 
 impl Tally {
-    pub(super) fn new(range: DeleteRangeRequest) -> Tally {
+    pub fn new(range: DeleteRangeRequest) -> Tally {
         Tally {
             range,
             keys: 0,
@@ -27,7 +27,7 @@ impl Tally {
     }
 
     /// Adds a response with the number of deleted `keys`, and reports the new total.
-    pub(super) async fn add(&mut self, context: &Context, keys: u64, revision: u64) {
+    pub async fn add(&mut self, context: &Context, keys: u64, revision: u64) {
         // Otherwise the revision belongs to the write of another client.
         if keys > 0 {
             self.keys += keys;
@@ -38,7 +38,7 @@ impl Tally {
     }
 
     /// Sets the text for an early end: the number of deleted keys, `remark`, and how to undo the delete.
-    pub(super) fn report(&self, context: &Context, remark: &str) {
+    pub fn report(&self, context: &Context, remark: &str) {
         let undo = self.undo.as_ref().map(|undo| format!("\n{undo}"));
         let undo = undo.unwrap_or_default();
         context
@@ -47,7 +47,7 @@ impl Tally {
     }
 
     /// Prints how to undo the delete.
-    pub(super) fn print_undo(&self) {
+    pub fn print_undo(&self) {
         if let Some(undo) = &self.undo {
             errln!("{undo}");
         }
