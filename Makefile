@@ -42,14 +42,14 @@ make build     only build kvd and kvctl, into target/release
 make up        build the image and run three nodes in containers (docs/using/quickstart.md)
 make down      remove the containers and keep their data, unless VOLUMES=delete
 make restore   like make up, with the data of the backup NEZHA_BACKUP (KVD_RESTORE_AT, KVD_RESTORE_REVISION)
-make package   build a Debian package, an archive and the image into target/package
+make package   build a Debian package, an archive, the image and the Python wheel into target/package
 
 Tests (docs/internals/testing.md):
 make test      run the quick tests; needs neither root nor Docker
 make ci        run the linters and a fixed list of slower tests; ONLY=unit,etcd runs these sections instead
 make test-all  run every test with new seeds and the programs as they ship (takes hours); also takes ONLY
 make verify    check formatting, lints, types, rustdoc, licences and crate dependencies
-make fix       format the code, apply the linters' fixes, and regenerate the references and the Python client's schema
+make fix       format the code, apply the linters' fixes, and regenerate the references
 
 Searching for bugs, and measuring:
 make jepsen    inject faults into clusters for HOURS=n (1) and check the responses to clients (needs root)
@@ -80,9 +80,10 @@ restore:
 	deploy/up.sh --restore
 
 package:
-	deploy/setup/deps.sh build containers
+	deploy/setup/deps.sh build containers maturin
 	export NEZHA_VERSION=$$(deploy/package/version.sh); deploy/setup/build.sh dist kvctl; deploy/package/optimize.py
 	ln -f target/dist/kvctl target/pgo/
+	deploy/package/wheel.sh target/package/python
 	deploy/package/build.sh target/pgo target/package
 
 # Builds the tests, the fault harness, and a kvd with planted bugs into target/debug.
@@ -148,7 +149,6 @@ fix:
 	cargo test $(CARGO_SELECT) --no-run --quiet
 	deploy/package/options.sh write target/debug
 	target/grpc-python/bin/python proto/reference.py >docs/using/grpc-reference.md
-	target/grpc-python/bin/python proto/python/compile_schema.py >proto/python/nezha/schema.binpb
 	if [ -x target/ci/bin/ruff ]; then target/ci/bin/ruff check --fix; fi
 
 # Repeats runs of five minutes until HOURS have passed or a run fails. Each run has a folder with a report in
@@ -173,13 +173,24 @@ fuzz:
 	deploy/setup/build.sh release
 	tests/fuzz/run.sh "$$((60 * $(MINUTES)))" $(TARGET)
 
-# A subcommand of benches/suite/run.py, and its options, for example BENCH_OPTIONS="--minutes 60".
+# python, files, or a subcommand of benches/suite/run.py, and the latter's options, for example BENCH_OPTIONS="--minutes 60".
 SUITE ?= bench
 BENCH_OPTIONS ?=
 # The file of results. A benchmark continues an interrupted run, unless you remove this file.
 BENCH_OUTPUT ?= $(CURDIR)/target/bench/$(SUITE).jsonl
+ifeq ($(SUITE),python)
+bench: build
+	deploy/setup/deps.sh python-bench
+	target/python-bench/bin/python -m pip install --quiet --force-reinstall ./proto/python
+	NEZHA_PYTHON=target/python-bench/bin/python deploy/setup/python.sh benches/python/compare.py target/release
+else ifeq ($(SUITE),files)
+bench: build
+	deploy/setup/deps.sh files-bench
+	deploy/setup/python.sh benches/files/compare.py target/release
+else
 bench:
 	deploy/setup/deps.sh build bench $(filter peers,$(SUITE))
 	deploy/setup/build.sh $(PROFILE) kvd kvctl ycsb baseline
 	benches/suite/run.py $(SUITE) --bin-dir target/$(PROFILE) --output "$(BENCH_OUTPUT)" $(BENCH_OPTIONS)
 	deploy/setup/python.sh benches/suite/run.py report "$(BENCH_OUTPUT)"
+endif

@@ -20,7 +20,7 @@ ROOT = pathlib.Path(__file__).resolve().parents[1]
 NOT_COMPILED = re.compile(r"(^|/)(tests/|testdata/|tests\.rs$|examples/(?!hello\.rs)|\.)|\.(md|py)$")
 EMPTY_LIBRARY = b"//! Empty.\n"
 EMPTY_PROGRAM = EMPTY_LIBRARY + b"fn main() {}\n"
-EMPTY_SOURCES = {"lib": EMPTY_LIBRARY, "bin": EMPTY_PROGRAM, "custom-build": EMPTY_PROGRAM}
+EMPTY_SOURCES = {"lib": EMPTY_LIBRARY, "cdylib": EMPTY_LIBRARY, "bin": EMPTY_PROGRAM, "custom-build": EMPTY_PROGRAM}
 
 
 def workspace():

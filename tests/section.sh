@@ -52,7 +52,7 @@ install() { # section
     s3) deploy/setup/deps.sh seaweedfs ;;
     benchmarks*) deploy/setup/deps.sh bench ;;
     browser* | etcd*) deploy/setup/deps.sh systems ;;
-    client*) deploy/setup/deps.sh systems grpc-python ;;
+    client*) deploy/setup/deps.sh systems grpc-python maturin ;;
     deploy*) deploy/setup/deps.sh systems containers kubernetes ;;
     docs*) deploy/setup/deps.sh systems containers kubernetes seaweedfs postgresql grpc-python ;;
     kubernetes*) deploy/setup/deps.sh containers kubernetes seaweedfs ;;

@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
 """Writes the licences of Nezha, of Rust's standard library, and of all dependencies of kvd and kvctl into a folder.
 
-Usage: licenses.py FOLDER
+Usage: licenses.py [--wheel] FOLDER
+
+With --wheel, it writes those of the Python package's extension module, under the names that its pyproject.toml expects.
 """
 
 import collections
@@ -20,18 +22,22 @@ kvd and kvctl are built from the following crates, and from the C and C++ code t
 This file has all their licence files. If a component offers the GPL or AGPL as an alternative,
 Nezha uses the other licence: Apache-2.0 for RocksDB, and BSD-3-Clause for zstd.
 """
+WHEEL_INTRODUCTION = """\
+The module nezha._native is built from the following crates, and from the C code that these bundle.
+This file has all their licence files. If a component offers the GPL as an alternative, Nezha uses the other licence.
+"""
 
 
 def output(*words):
     return subprocess.check_output(words, cwd=ROOT, text=True).strip()
 
 
-def dependencies():
-    """Returns the external crates that the programs depend on, without those of tests and build scripts."""
+def dependencies(names):
+    """Returns the external crates that the named ones depend on, without those of tests and build scripts."""
     host = output("rustc", "--print=host-tuple")
     metadata = json.loads(output("cargo", "metadata", "--locked", "--format-version=1", f"--filter-platform={host}"))
     edges = {node["id"]: node["deps"] for node in metadata["resolve"]["nodes"]}
-    found = [crate["id"] for crate in metadata["packages"] if crate["name"] in ("nezha", "kvctl")]
+    found = [crate["id"] for crate in metadata["packages"] if crate["name"] in names]
     for crate in found:
         for edge in edges[crate]:
             if edge["pkg"] not in found and any(kind["kind"] is None for kind in edge["dep_kinds"]):
@@ -54,20 +60,31 @@ def license_files(crate, standard_texts):
     return files
 
 
-def main(folder):
+def write_third_party(stem, crates, introduction):
+    """Writes one file for the dependencies of the crates, and one for the standard library. Both paths start with `stem`."""
     rust = pathlib.Path(output("rustc", "--print=sysroot"), "share/doc/rust")
     users = collections.defaultdict(list)
-    for crate in dependencies():
+    for crate in dependencies(crates):
         for label, path in license_files(crate, rust / "licenses").items():
             text = path.read_text(encoding="utf-8", errors="replace").strip("\n")
             users[text].append(f"{crate['name']} {crate['version']} ({crate['license']}): {label}")
     sections = ["\n".join(["=" * 80, *labels, "-" * 80, text, ""]) for text, labels in users.items()]
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / "THIRD-PARTY.txt").write_text("\n".join([INTRODUCTION, *sections]), encoding="utf-8")
-    shutil.copyfile(rust / "COPYRIGHT-library.html", folder / "THIRD-PARTY-rust.html")
-    shutil.copyfile(ROOT / "LICENSE", folder / "LICENSE")
-    shutil.copyfile(ROOT / "proto/NOTICE", folder / "NOTICE")
+    stem.parent.mkdir(parents=True, exist_ok=True)
+    pathlib.Path(f"{stem}.txt").write_text("\n".join([introduction, *sections]), encoding="utf-8")
+    shutil.copyfile(rust / "COPYRIGHT-library.html", f"{stem}-rust.html")
+
+
+def main():
+    match sys.argv[1:]:
+        case ["--wheel", folder]:
+            write_third_party(pathlib.Path(folder, "LICENSE-THIRD-PARTY"), ["nezha-python"], WHEEL_INTRODUCTION)
+        case [folder] if not folder.startswith("-"):
+            write_third_party(pathlib.Path(folder, "THIRD-PARTY"), ["nezha", "kvctl"], INTRODUCTION)
+            shutil.copyfile(ROOT / "LICENSE", pathlib.Path(folder, "LICENSE"))
+            shutil.copyfile(ROOT / "proto/NOTICE", pathlib.Path(folder, "NOTICE"))
+        case _:
+            sys.exit(__doc__)
 
 
 if __name__ == "__main__":
-    sys.exit(main(pathlib.Path(sys.argv[1])) if len(sys.argv) == 2 else __doc__)
+    main()

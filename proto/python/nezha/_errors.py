@@ -1,10 +1,4 @@
-"""The errors that callers see, and the failure of a single attempt, which they never see."""
-
-import dataclasses
-
-import grpc
-
-from ._schema import MESSAGES
+"""The exceptions, which src/failure.rs raises by their names."""
 
 
 class Error(Exception):
@@ -20,7 +14,10 @@ class Error(Exception):
 
 
 class Refused(Error):
-    """The cluster rejected the request, and changed nothing."""
+    """The cluster rejected the request, and changed nothing.
+
+    The reason "WRONG_MEMBER" means that the cluster was restored or recovered, and that you need a new client.
+    """
 
 
 class Conflict(Refused):
@@ -28,7 +25,15 @@ class Conflict(Refused):
 
 
 class Compacted(Refused):
-    """The history no longer contains the revision that a scan or watch needs. Start again with a new scan."""
+    """The history no longer contains the revision that a read or watch needs. Start again with a new scan."""
+
+
+class Locked(Refused):
+    """Someone else held the lock until the timeout."""
+
+
+class Lost(Error):
+    """A lease or lock ended before its `with` block did, so someone else may have taken over meanwhile."""
 
 
 class Unavailable(Error):
@@ -42,56 +47,7 @@ class OutcomeUnknown(Error):
     """
 
 
-@dataclasses.dataclass(eq=False)
-class Failure(Exception):
-    """Why one attempt at one member failed."""
+class Incomplete(OutcomeUnknown):
+    """`put_many` failed. Its first `written` pairs were written, and any of the later ones may have been."""
 
-    code: grpc.StatusCode
-    message: str
-    # None if the error comes from the connection or a proxy, not from a member.
-    reason: str | None = None
-    metadata: dict[str, str] = dataclasses.field(default_factory=dict)
-    # Seconds to wait before a retry. Members state it for every temporary error.
-    retry_delay: float | None = None
-
-    @classmethod
-    def of(cls, error: grpc.RpcError) -> "Failure":
-        """Decodes a gRPC status with its details."""
-        failure = cls(error.code(), error.details() or error.code().name)
-        status = dict(error.trailing_metadata() or ()).get("grpc-status-details-bin", b"")
-        for detail in MESSAGES["status.Status"].FromString(status).details:
-            if detail.type_url.endswith("/google.rpc.ErrorInfo"):
-                info = MESSAGES["status.ErrorInfo"].FromString(detail.value)
-                if info.domain == "nezha":
-                    failure.reason, failure.metadata = info.reason, dict(info.metadata)
-            elif detail.type_url.endswith("/google.rpc.RetryInfo"):
-                delay = MESSAGES["status.RetryInfo"].FromString(detail.value).retry_delay
-                failure.retry_delay = delay.seconds + delay.nanos / 1e9
-        return failure
-
-    @property
-    def may_take_effect(self) -> bool:
-        """Whether a write that failed this way may have committed, or may still do so."""
-        if "proposed" in self.metadata:
-            return self.metadata["proposed"] != "false"
-        if self.reason is None:
-            return self.code != grpc.StatusCode.UNIMPLEMENTED
-        return self.reason in ("OUTCOME_UNKNOWN", "INTERNAL")
-
-    @property
-    def is_final(self) -> bool:
-        """Whether another attempt would fail too, at any member."""
-        # A follower that cannot serve a read, for example from a corrupt file, names the leader.
-        if self.retry_delay is not None or "leader_endpoint" in self.metadata:
-            return False
-        return self.reason not in (None, "OUTCOME_UNKNOWN", "SCAN_EXPIRED", "INVALID_TOKEN")
-
-    @property
-    def needs_new_connection(self) -> bool:
-        """Whether to connect again, because DNS or a balancer may then lead to a healthier member."""
-        return self.code == grpc.StatusCode.DEADLINE_EXCEEDED or self.reason in ("NO_LEADER", "NOT_READY", "STOPPING", "WRONG_MEMBER")
-
-    def refusal(self) -> Refused:
-        """Returns the caller's error for a final failure."""
-        kind = Compacted if self.reason == "REVISION_COMPACTED" else Refused
-        return kind(self.message, self.reason)
+    written: int

@@ -1,40 +1,35 @@
-"""Rows, and the scan that resumes after a failure."""
+"""The iterators over the rows of a scan."""
 
 import collections
-import dataclasses
-from typing import Self
+from typing import Generic, Self, cast
 
-from ._cluster import Cluster
-from ._connection import Stream
-from ._deadline import Deadline
-from ._errors import Failure
-from ._schema import SCAN, Message
+from . import _native
+from ._rows import Row
+from ._types import Value_co
+from ._waiting import finish, wait
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Row:
-    """A key with its value and metadata."""
-
-    key: bytes
-    # None if the read was `keys_only`.
-    value: bytes | None = dataclasses.field(repr=False)
-    # The value's size in bytes, also with `keys_only`.
-    size: int
-    # The revision of the key's last write. Pass it as `if_revision` to compare and swap.
+class _BaseScan(Generic[Value_co]):
     revision: int
-    # The revision of the write that created the key.
-    create_revision: int
-    # The number of writes since the key was created, starting at 1.
-    version: int
+
+    def __init__(self, native: _native.Scan) -> None:
+        self._native = native
+        self._rows: collections.deque[Row[Value_co]] = collections.deque()
+        self._has_more = True
+
+    def close(self) -> None:
+        """Ends the scan, and frees its memory on the member."""
+        self._has_more = False
+        self._rows.clear()
+        self._native.close()
+
+    def _take(self, has_more: bool) -> None:
+        rows, self.revision = self._native.take()
+        self._rows += cast("list[Row[Value_co]]", rows)
+        self._has_more = has_more
 
 
-def row_of(key: bytes, found: Message, keys_only: bool) -> Row:
-    """Converts a message that has the fields `value` and `metadata`."""
-    metadata = found.metadata
-    return Row(key, None if keys_only else found.value, metadata.value_bytes, metadata.mod_revision, metadata.create_revision, metadata.version)
-
-
-class Scan:
+class Scan(_BaseScan[Value_co]):
     """An iterator over rows in key order, which all belong to the state at `revision`. Use it from one thread at a time.
 
     Rows arrive only as fast as you read them, so a scan can be larger than memory. If its member fails, the scan continues
@@ -42,23 +37,12 @@ class Scan:
     you can keep iterating. To stop early, drop the scan, close it, or use it in a `with` statement.
     """
 
-    revision: int
-
-    def __init__(self, cluster: Cluster, request: Message, timeout: float) -> None:
-        self._cluster, self._timeout = cluster, timeout
-        # Always selects the rows that have not been received yet.
-        self._request = request
-        self._stream: Stream | None = None
-        self._rows: collections.deque[Row] = collections.deque()
-        self._is_done = False
-        self._receive()
-
     def __iter__(self) -> Self:
         return self
 
-    def __next__(self) -> Row:
+    def __next__(self) -> Row[Value_co]:
         while not self._rows:
-            if self._is_done:
+            if not self._has_more:
                 raise StopIteration
             self._receive()
         return self._rows.popleft()
@@ -69,31 +53,30 @@ class Scan:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def close(self) -> None:
-        """Ends the scan, and frees its memory on the member."""
-        self._is_done, self._stream = True, None
-        self._rows.clear()
+    def _receive(self) -> Self:
+        self._take(wait(self._native.receive()))
+        return self
 
-    def _receive(self) -> None:
-        chunk, request = self._next_chunk(), self._request
-        self.revision = request.revision = chunk.header.revision
-        self._rows.extend(row_of(row.key, row, request.keys_only) for row in chunk.rows)
-        if chunk.rows:
-            request.resume_key = chunk.rows[-1].key
-        if chunk.done or 0 < request.limit_rows <= len(chunk.rows):
-            self._is_done, self._stream = True, None
-        elif request.limit_rows:
-            request.limit_rows -= len(chunk.rows)
 
-    def _next_chunk(self) -> Message:
-        self._cluster.check_usable()
-        deadline = Deadline(self._timeout)
-        if self._stream:
-            try:
-                return self._stream.read_before(deadline)
-            except Failure as failure:
-                # If the failure is final, the new stream reports it again.
-                self._cluster.record_failure(self._stream.connection, failure)
-                self._stream = None
-        self._stream, chunk = self._cluster.retry(lambda connection: connection.open_stream(SCAN, self._request, deadline), deadline)
-        return chunk
+class AsyncScan(_BaseScan[Value_co]):
+    """A `Scan` for `async for`. Canceling the wait for a row loses none."""
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Row[Value_co]:
+        while not self._rows:
+            if not self._has_more:
+                raise StopAsyncIteration
+            await self._receive()
+        return self._rows.popleft()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+    async def _receive(self) -> Self:
+        self._take(await finish(self._native.receive()))
+        return self

@@ -12,6 +12,10 @@ fn the_minimum_version_of_rust_is_the_same_everywhere() {
         ("README.md", format!("Rust {version} or newer")),
         ("deploy/setup/deps.sh", format!("Rust {version} or newer")),
         (".github/make.sh", format!("rust:{version}-")),
+        (
+            ".github/workflows/release.yml",
+            format!("rustup default {version}"),
+        ),
         ("deploy/Dockerfile", format!("rust:{version}-")),
     ] {
         let path = Path::new(ROOT).join(file);

@@ -6,7 +6,6 @@ On an overloaded machine, a running program may lose its lease. The checks there
 import base64
 import contextlib
 import json
-import os
 import signal
 import subprocess
 import threading
@@ -18,7 +17,6 @@ from e2e.servers import Nezha
 from e2e.support import PYTHON, build_go
 
 SOURCES = ROOT / "proto/client/examples"
-MIB = 1 << 20
 # Seconds after which a test stops waiting for a program.
 PROGRAM_TIMEOUT = 180
 
@@ -101,28 +99,6 @@ def test_rust_bank(examples):
     assert examples.run("bank", "30", text=True) == "bank/ada: 70\nbank/bob: 30\n"
     refused = subprocess.run(examples.command("bank", "101"), capture_output=True, timeout=PROGRAM_TIMEOUT, check=False)
     assert refused.returncode == 1 and b"not enough money" in refused.stderr, refused
-
-
-@pytest.mark.ci
-def test_rust_files(examples):
-    # A value has at most 16 MiB.
-    old, new = os.urandom(17 * MIB + 1), os.urandom(2 * MIB)
-    examples.run("files", "put", "a2", input=b"")
-    examples.run("files", "put", "a", input=old)
-    unfinished = examples.spawn(examples.command("files", "put", "a"), stderr=subprocess.PIPE)
-    unfinished.stdin.write(bytes(MIB))
-    unfinished.stdin.flush()
-    wait_for("a chunk of the unfinished upload", lambda: examples.count("files/a/chunks/") == 19)
-    reader = examples.spawn(examples.command("files", "get", "a"), bufsize=0)
-    first = reader.stdout.read(1)
-
-    examples.run("files", "put", "a", input=new)
-    assert first + reader.communicate(timeout=PROGRAM_TIMEOUT)[0] == old and reader.returncode == 0, "the reader lost the old file"
-    _, error = unfinished.communicate(b"more", timeout=PROGRAM_TIMEOUT)
-    assert unfinished.returncode == 1 and b"a newer upload" in error, error
-    assert examples.run("files", "get", "a") == new
-    assert examples.count("files/a/chunks/") == 2, "old chunks remain"
-    assert examples.run("files", "get", "a2") == b""
 
 
 @pytest.mark.ci

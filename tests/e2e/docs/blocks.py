@@ -30,6 +30,7 @@ GROUPS = {
     "grpc": ["docs/using/grpc.md"],
     "local": [
         "docs/using/quickstart.md#without-containers",
+        "docs/using/files.md#with-kvctl",
         "docs/using/history.md",
         "docs/using/kvctl.md",
         "docs/using/watches.md",

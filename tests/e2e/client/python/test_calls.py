@@ -1,14 +1,16 @@
 """Tests each call against three healthy members."""
 
+import array
 import concurrent.futures
+import ctypes
 import math
-import os
+import pickle
 import random
 
 import pytest
 
 import nezha
-from clusters import free_ports
+from clusters import free_ports, wait_for
 from e2e.client.python.support import MIB, PATIENCE, refused
 from e2e.support import SEED
 
@@ -147,10 +149,86 @@ def test_closing_ends_a_watch_in_another_thread(kv):
         kv.get("a")
 
 
-def test_a_client_refuses_to_work_after_a_fork(kv, monkeypatch):
-    with monkeypatch.context() as patch, pytest.raises(nezha.Error, match="fork"):
-        patch.setattr(os, "getpid", os.getppid)
-        kv.put("a", "1")
+def test_values_may_be_any_buffer(kv):
+    numbers = array.array("H", [1, 2, 3, 4])
+    kv.batch_write({"whole": numbers, "strided": memoryview(numbers)[::2]})
+    assert kv.get_many(["whole", "strided"]) == [numbers.tobytes(), numbers[::2].tobytes()]
+    with pytest.raises(TypeError, match="addresses"):
+        kv.put("a", (ctypes.py_object * 1)("text"))
+
+
+def test_rows_hide_their_values_and_can_be_pickled(kv):
+    kv.put("a", "secret")
+    row = kv.get_row("a")
+    assert "secret" not in repr(row) and "key=b'a'" in repr(row)
+    assert pickle.loads(pickle.dumps(row)) == row
+
+
+def test_many_keys_at_once(kv):
+    # Enough keys that the calls pause for signals many times.
+    values = {f"{number:05}": str(number).encode() for number in range(20_000)}
+    assert kv.put_many(values) is None
+    assert kv.get_many([*values, "absent"]) == [*values.values(), None]
+    kv.put_many((key, value) for key in ("a", "b") for value in ("first", "last"))
+    assert kv.get_many("ab"[index] for index in range(2)) == [b"last", b"last"]
+    with pytest.raises(nezha.Incomplete) as caught:
+        kv.put_many([*list(values.items())[:1000], ("", "")])
+    error = pickle.loads(pickle.dumps(caught.value))
+    assert (error.reason, error.written) == ("KEY_EMPTY", 768)
+
+
+def test_reads_at_a_revision(kv, cluster):
+    past = kv.batch_write({"a": "1", "b": "1"})
+    kv.batch_write({"a": "2"}, delete=["b"])
+    rows = [nezha.Row(key, b"1", 1, past, past, 1) for key in (b"a", b"b")]
+    assert (kv.get("b", revision=past), kv.get_row("a", revision=past)) == (b"1", rows[0])
+    assert kv.batch_get(["a", "b"], revision=past) == list(kv.scan(revision=past)) == rows
+    with pytest.raises(ValueError, match="negative"):
+        kv.get("a", revision=-1)
+    cluster.compact(kv.put("c", ""))
+    for read in (lambda: kv.get("a", revision=past), lambda: kv.scan(revision=past)):
+        with pytest.raises(nezha.Compacted):
+            read()
+
+
+def test_a_watch_knows_up_to_which_revision_it_has_returned_all_events(kv):
+    before = kv.batch_write({"a/1": "", "a/2": ""}) - 1
+    with kv.watch(prefix="a/", start_revision=before + 1) as watch:
+        assert [watch.revision, next(watch) and watch.revision, next(watch) and watch.revision] == [before, before, before + 1]
+        unrelated = kv.put("b", "")
+        wait_for("a progress notification", lambda: watch.poll(0.1) == [] and watch.revision == unrelated)
+
+
+def test_a_transaction_runs_again_after_a_conflict(kv):
+    seen = []
+
+    def rename(txn):
+        seen.append(txn.get("old"))
+        if len(seen) == 1:
+            kv.put("old", "2")
+        txn.put("new", seen[-1])
+        txn.delete("old")
+        return txn.get("new"), txn.get("old")
+
+    kv.put("old", "1")
+    assert kv.transaction(rename) == (b"2", None)
+    assert seen == [b"1", b"2"] and kv.get_many(["old", "new"]) == [None, b"2"]
+
+
+def test_a_transaction_that_raises_or_is_over_writes_nothing(kv):
+    with pytest.raises(ZeroDivisionError):
+        kv.transaction(lambda txn: (txn.put("a", "1"), 1 / 0))
+    with pytest.raises(nezha.Error, match="the transaction is closed"):
+        kv.transaction(lambda txn: txn).put("a", "1")
+    assert kv.get("a") is None
+
+
+def test_a_scan_of_a_closed_client_never_looks_complete(kv):
+    kv.batch_write(dict.fromkeys("abcdefgh", bytes(MIB)))
+    scan = kv.scan()
+    kv.close()
+    with pytest.raises(nezha.Error, match="the client is closed"):
+        list(scan)
 
 
 def test_bad_endpoints_are_named():

@@ -1,19 +1,17 @@
 """Tests the client while real members fail. These are long tests, of which CI draws some."""
 
 import contextlib
+import os
 import signal
-import socket
-import threading
+import time
 
-import grpc
 import pytest
 
 import nezha
 from clusters import wait_for
-from e2e.client.python.support import MIB, PATIENCE, Members, intercept
-from e2e.support import TIMEOUT
-from nezha._errors import Failure
-from nezha._schema import PUT
+from e2e.client.python.proxy import RELAY_HOST, Proxied, Relay, is_resolve
+from e2e.client.python.support import MIB, PATIENCE, Members, refused
+from e2e.support import KVCTL, TIMEOUT, run
 
 
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP, signal.SIGTERM], ids=lambda fault: fault.name)
@@ -51,27 +49,27 @@ def test_without_a_majority_a_sent_write_is_unknown_and_a_read_unavailable(start
         assert kv.get_row("a").version in ((1, 2) if caught.type is nezha.OutcomeUnknown else (1,))
 
 
-def test_a_write_does_not_wait_at_a_leader_without_a_majority(start, monkeypatch):
-    cluster, stopped = start(Members, 3), []
+def test_a_write_does_not_wait_at_a_leader_without_a_majority(start):
+    cluster, puts = start(Proxied, 3), []
     leader = cluster.leader()
 
-    def stop_followers_during_first_put(_, method, send):
-        if method is not PUT or stopped:
-            return send()
-        stopped.extend(set(cluster.nodes) - {leader})
-        for follower in stopped:
-            cluster.signal(follower, signal.SIGSTOP)
-        with pytest.raises(Failure) as caught:
-            send()
-        assert caught.value.code != grpc.StatusCode.DEADLINE_EXCEEDED
-        for follower in stopped:
-            cluster.signal(follower, signal.SIGCONT)
-        raise caught.value
+    def signal_followers(number):
+        for follower in set(cluster.nodes) - {leader}:
+            cluster.signal(follower, number)
 
-    intercept(monkeypatch, stop_followers_during_first_put)
+    def stop_followers_until_the_client_asks(frame):
+        if b"value" in frame.data and not puts:
+            puts.append(frame)
+            signal_followers(signal.SIGSTOP)
+        elif is_resolve(frame):
+            signal_followers(signal.SIGCONT)
+        frame.forward()
+
+    cluster.on_request = stop_followers_until_the_client_asks
     with nezha.Client(cluster.endpoint(leader), timeout=PATIENCE) as kv:
-        kv.put("a", "1")
-        assert kv.get_row("a").version == 1
+        # A client that waited for the leader's response would reach its timeout.
+        kv.put("a", "value")
+        assert puts and kv.get_row("a").version == 1
 
 
 def test_an_idle_watch_outlives_a_compaction_and_its_member(start):
@@ -81,7 +79,7 @@ def test_an_idle_watch_outlives_a_compaction_and_its_member(start):
     cluster = start(Eager, 3)
     with nezha.Client(cluster.endpoint(0), timeout=PATIENCE) as kv, kv.watch("a") as watch:
         revision = max(kv.put("other", "") for _ in range(3))
-        wait_for("a progress notification", lambda: watch.poll(0.1) or watch._request.create_request.start_revision > revision)
+        wait_for("a progress notification", lambda: watch.poll(0.1) or watch.revision >= revision)
         cluster.compact(revision)
         cluster.signal(0, signal.SIGKILL)
         assert kv.put("a", "1") == next(watch).revision
@@ -105,50 +103,66 @@ def test_a_client_stays_with_its_cluster(start):
             return caught.value.reason
 
         wait_for("the other cluster's rejection", lambda: reason() == "WRONG_MEMBER")
+        with refused("WRONG_MEMBER"):
+            kv.get("a")
 
 
-class Relay(contextlib.ExitStack):
-    """Forwards the connections to a port from one loopback address to another, until it is closed."""
+def test_the_first_call_already_knows_the_other_members(start):
+    cluster = start(Proxied, 3)
 
-    def __init__(self, host, port):
-        super().__init__()
-        threading.Thread(target=self.accept, args=(self.own(socket.create_server((host, port))), port), daemon=True).start()
+    def break_calls_of_first_member(frame):
+        if b"key" in frame.data and frame.stream.port == cluster.client_ports[0]:
+            frame.stream.disconnect()
+        else:
+            frame.forward()
 
-    def own(self, connection):
-        self.callback(self.shut_down, self.enter_context(connection))
-        return connection
+    cluster.on_request = break_calls_of_first_member
+    with nezha.Client(cluster.endpoint(0), timeout=TIMEOUT) as kv:
+        assert kv.get("key") is None
 
-    @staticmethod
-    def shut_down(connection):
-        with contextlib.suppress(OSError):
-            connection.shutdown(socket.SHUT_RDWR)
 
-    def accept(self, listener, port):
-        with contextlib.suppress(OSError):
-            while True:
-                caller = self.own(listener.accept()[0])
-                try:
-                    member = self.own(socket.create_connection(("127.0.0.1", port)))
-                except ConnectionRefusedError:
-                    self.shut_down(caller)
-                    continue
-                for ends in ((caller, member), (member, caller)):
-                    threading.Thread(target=self.copy, args=ends, daemon=True).start()
+def test_after_a_restore_calls_are_refused_and_a_new_client_works(start, scratch):
+    cluster = start(Members, 3)
+    with nezha.Client(cluster.endpoints(), timeout=PATIENCE) as kv:
+        kv.put("a", "saved")
+        run(KVCTL, "--endpoints", ",".join(cluster.endpoints()), "backup", "save", scratch / "backup")
+        kv.put("a", "taken back")
+        watch = kv.watch("a")
+        cluster.stop()
+        cluster.options = (f"--restore-from={scratch / 'backup'}",)
+        cluster.start()
+        for call in (lambda: kv.get("a"), lambda: kv.put("a", "refused"), kv.scan, lambda: next(watch)):
+            with refused("WRONG_MEMBER") as caught:
+                call()
+            assert "create a new client" in str(caught.value)
+    with nezha.Client(cluster.endpoints(), timeout=PATIENCE) as kv:
+        assert kv.get("a") == b"saved"
 
-    def copy(self, source, target):
-        with contextlib.suppress(OSError):
-            while data := source.recv(1 << 16):
-                target.sendall(data)
-        self.shut_down(target)
+
+def test_a_large_value_arrives_over_a_slow_link(start):
+    """The transfer takes 8 s, which is longer than a read's first attempt, and the responses to pings wait behind it."""
+    cluster, value, bytes_per_second = start(Proxied, 1), os.urandom(MIB), MIB // 8
+
+    def trickle(frame):
+        data = frame.header + frame.data
+        for offset in range(0, len(data), 4096):
+            piece = data[offset : offset + 4096]
+            frame.target.sendall(piece)
+            time.sleep(len(piece) / bytes_per_second)
+
+    with nezha.Client(cluster.endpoints(), timeout=PATIENCE) as kv:
+        kv.put("a", value)
+        cluster.on_response = trickle
+        assert kv.get("a") == value
 
 
 class Relayed(Members):
     """Members that reach each other through relays."""
 
-    peer_host = "127.0.0.2"
+    peer_host = RELAY_HOST
 
     def __enter__(self):
-        self.relays = [Relay(self.peer_host, port) for port in self.peer_ports]
+        self.relays = [Relay(port) for port in self.peer_ports]
         return super().__enter__()
 
     def stop(self):

@@ -1,157 +1,173 @@
 """Tests how the client retries, by losing and delaying its messages to healthy members."""
 
-import grpc
+import threading
+
 import pytest
 
 import nezha
-from e2e.client.python.support import MIB, PATIENCE, broken_connection, intercept, refused
-from nezha._connection import Stream
-from nezha._deadline import Deadline
-from nezha._errors import Failure
-from nezha._schema import BATCH_WRITE, DELETE, DELETE_RANGE, GRANT, MEMBER_LIST, PUT, RESOLVE
+from clusters import wait_for
+from e2e.client.python.proxy import Proxied, is_resolve
+from e2e.client.python.support import MIB, PATIENCE, refused
+from e2e.servers import started
 
 pytestmark = pytest.mark.ci
 
-
-def break_streams(monkeypatch, should_break):
-    """Loses each response for which `should_break` is true, together with its stream."""
-    read = Stream.read
-
-    def read_or_break(stream, timeout):
-        response = read(stream, timeout)
-        if response is not None and should_break(stream, response):
-            raise broken_connection()
-        return response
-
-    monkeypatch.setattr(Stream, "read", read_or_break)
+# More than a response with one value of 1 MiB, and less than two.
+ONE_VALUE = MIB + 1000
 
 
-def test_each_write_whose_response_is_lost_takes_effect_once(kv, monkeypatch):
-    def lose_response(_, method, send):
-        response = send()
-        if method in (PUT, DELETE, BATCH_WRITE, DELETE_RANGE, GRANT):
-            raise broken_connection()
-        return response
+@pytest.fixture(scope="module")
+def proxied():
+    with started(Proxied, 3) as members:
+        yield members
 
-    intercept(monkeypatch, lose_response)
-    first = kv.put("a", "1", ttl=3600, if_revision=0)
-    assert kv.batch_write({"b": "2", "c": "3"}, if_revisions={"b": 0}) == first + 1
+
+@pytest.fixture
+def cluster(proxied):
+    """Replaces the cluster of the fixture `kv`."""
+    yield proxied
+    proxied.heal()
+
+
+def break_streams(cluster, should_break):
+    """Loses each frame of a response that `should_break` accepts, together with its connection. Returns a set of their streams."""
+    broken = set()
+
+    def on_response(frame):
+        if should_break(frame):
+            broken.add(frame.stream)
+            frame.stream.disconnect()
+        else:
+            frame.forward()
+
+    cluster.on_response = on_response
+    return broken
+
+
+def test_each_write_whose_response_is_lost_takes_effect_once(kv, cluster):
+    lost = cluster.lose_responses(lambda request: b"key/" in request)
+    first = kv.put("key/a", "1", ttl=3600, if_revision=0)
+    assert kv.batch_write({"key/b": "2", "key/c": "3"}, if_revisions={"key/b": 0}) == first + 1
     assert [(row.revision, row.version) for row in kv.scan()] == [(first, 1), (first + 1, 1), (first + 1, 1)]
-    assert kv.delete("a") and kv.delete_range(start="b") == 2
+    assert kv.delete("key/a") and kv.delete_range(start="key/b") == 2
+    assert len(lost) == 4
 
 
-def test_a_delayed_copy_of_a_write_has_no_effect(kv, monkeypatch):
-    delayed = []
+def test_a_lease_whose_response_is_lost_is_granted_once(kv, cluster):
+    encoded_ttl = b"\x08\x90\x1c"
+    lost = cluster.lose_responses(lambda request: encoded_ttl in request)
+    with kv.lease(3600):
+        assert len(cluster.request(cluster.leader(), "/v3/lease/leases", {})["leases"]) == len(lost) == 1
 
-    def delay_first_put(_, method, send):
-        if method is PUT and not delayed:
-            delayed.append(send)
-            raise broken_connection()
-        return send()
 
-    intercept(monkeypatch, delay_first_put)
-    kv.put("a", "1")
-    with pytest.raises(Failure):
-        delayed[0]()
+def test_a_delayed_copy_of_a_write_has_no_effect(kv, cluster):
+    delayed, written, answered = [], threading.Event(), threading.Event()
+
+    def delay_first_put(frame):
+        if b"value" not in frame.data or delayed:
+            return frame.forward()
+        delayed.append(frame.stream)
+        frame.stream.disconnect()
+        written.wait(PATIENCE)
+        frame.forward()
+        # The member would drop the request if its connection ended now.
+        answered.wait(PATIENCE)
+
+    def notice_answer(frame):
+        if frame.stream in delayed:
+            answered.set()
+        frame.forward()
+
+    cluster.on_request, cluster.on_response = delay_first_put, notice_answer
+    revision = kv.put("a", "value")
+    written.set()
+    assert answered.wait(PATIENCE)
+    row = kv.get_row("a")
+    assert (row.revision, row.version) == (revision, 1)
+
+
+def test_a_write_that_no_member_resolves_is_unknown_and_not_repeated(kv, cluster):
+    lost = cluster.lose_responses(lambda request: b"value" in request)
+    forward, asked = cluster.on_request, set()
+
+    def ask_about_unknown_method(frame):
+        if is_resolve(frame):
+            asked.add(frame.stream.port)
+            # The members then respond like those of a release that lacks the write's method.
+            frame.data = frame.data.replace(b"/Put", b"/New")
+        forward(frame)
+
+    cluster.on_request = ask_about_unknown_method
+    with pytest.raises(nezha.OutcomeUnknown):
+        kv.put("a", "value")
+    assert len(lost) == 1 and asked == set(cluster.client_ports)
     assert kv.get_row("a").version == 1
 
 
-def test_a_write_that_no_member_resolves_is_unknown_and_not_repeated(kv, cluster, monkeypatch):
-    puts, asked = [], set()
-
-    def lose_outcome(address, method, send):
-        if method is PUT:
-            puts.append(send())
-            raise broken_connection()
-        if method is RESOLVE:
-            asked.add(address)
-            if asked == set(cluster.endpoints()):
-                # This saves the wait for the timeout.
-                kv.close()
-            raise Failure(grpc.StatusCode.INVALID_ARGUMENT, "as from a member of an older release", "INVALID_REQUEST")
-        return send()
-
-    intercept(monkeypatch, lose_outcome)
-    with pytest.raises(nezha.OutcomeUnknown):
-        kv.put("a", "1")
-    assert len(puts) == 1 and len(asked) == 3
+def test_a_call_that_no_reachable_member_knows_is_refused(start):
+    # Only the port for peers stays reachable. It speaks gRPC too, but lacks the calls for keys.
+    cluster = start(Proxied, 1)
+    cluster.proxies[0].close()
+    with nezha.Client(f"{cluster.peer_host}:{cluster.peer_ports[0]}", timeout=PATIENCE) as kv, refused("UNIMPLEMENTED"):
+        kv.batch_get(["a"])
 
 
-def test_a_call_that_older_members_lack_goes_to_a_newer_one(kv, cluster, monkeypatch):
-    def hide_method(address, method, send):
-        return send(method._replace(path="/nezha.v1.KvService/Future") if method is BATCH_WRITE and address in older else method)
+def test_an_outdated_member_list_does_not_replace_a_newer_one(cluster):
+    """Only the first call asks a member for its own list, which may be outdated. Later lists come from the leader."""
+    leaders_list = bytes(5)
+    requests, lists = {}, []
 
-    intercept(monkeypatch, hide_method)
-    for newer in cluster.endpoints():
-        older = set(cluster.endpoints()) - {newer}
-        kv.batch_write({newer: ""})
-    older = cluster.endpoints()
-    with refused("UNIMPLEMENTED"):
-        kv.batch_write({"a": ""})
+    def on_request(frame):
+        requests[frame.stream] = frame.data
+        frame.forward()
 
+    def on_response(frame):
+        if frame.stream in requests and all(endpoint.encode() in frame.data for endpoint in cluster.endpoints()):
+            lists.append(requests[frame.stream])
+        frame.forward()
 
-def test_an_outdated_member_list_does_not_replace_a_newer_one(kv, cluster, monkeypatch):
-    outdated = []
-
-    def forget_members(_, method, send):
-        response = send()
-        if method is MEMBER_LIST:
-            del response.members[1:]
-            response.version.term = 0
-            outdated.append(response)
-        return response
-
-    kv.put("a", "1")
-    monkeypatch.setattr("nezha._cluster.MEMBER_LIST_LIFETIME", 0)
-    intercept(monkeypatch, forget_members)
-    kv.put("a", "2")
-    assert outdated and set(kv._cluster._advertised) == set(cluster.endpoints())
+    cluster.on_request, cluster.on_response = on_request, on_response
+    with nezha.Client(cluster.endpoint(0), timeout=PATIENCE) as kv:
+        kv.get("a")
+        wait_for("the leader's list", lambda: leaders_list in lists, interval=0.01)
+        lists.clear()
+        for stream in list(requests):
+            stream.disconnect()
+        kv.get("a")
+    assert set(lists) <= {leaders_list}
 
 
-def test_a_scan_resumes_after_its_last_row_at_the_same_revision(kv, cluster, monkeypatch):
+def test_a_scan_resumes_after_its_last_row_at_the_same_revision(kv, cluster):
     keys = [f"{number}".encode() for number in range(6)]
     revision = kv.batch_write(dict.fromkeys(keys, bytes(MIB)))
-    streams = []
-    # Each stream delivers one chunk.
-    break_streams(monkeypatch, lambda stream, _: stream in streams or streams.append(stream))
+    broken = break_streams(cluster, lambda frame: frame.stream.received > ONE_VALUE)
     forward, backward, overtaken = kv.scan(), kv.scan(reverse=True, limit=4), kv.scan()
     kv.delete_range(start="0")
     assert [(row.key, row.revision) for row in forward] == [(key, revision) for key in keys]
     assert [row.key for row in backward] == keys[::-1][:4]
-    assert len(streams) > 3
+    assert len(broken) > 3
     cluster.compact(kv.put("a", "1"))
     with pytest.raises(nezha.Compacted):
         list(overtaken)
 
 
-def test_a_watch_resumes_within_a_fragmented_revision(kv, monkeypatch):
-    keys, lost = [b"1", b"2", b"3"], []
-
-    def lose_last_fragment_once(_, response):
-        if response.events and not response.fragment and not lost:
-            lost.extend(response.events)
-            return True
-        return False
-
-    break_streams(monkeypatch, lose_last_fragment_once)
+def test_a_watch_resumes_within_a_fragmented_revision(kv, cluster):
+    keys = [b"1", b"2", b"3"]
+    broken = break_streams(cluster, lambda frame: frame.stream.received > ONE_VALUE and not broken)
     with kv.watch(prefix="") as watch:
         kv.batch_write(dict.fromkeys(keys, bytes(MIB)))
         assert [event.key for event in watch.poll(PATIENCE)] == keys
-    assert 0 < len(lost) < len(keys)
+    assert len(broken) == 1
 
 
-def test_a_watch_whose_streams_keep_failing_gives_up_and_can_continue(kv, monkeypatch):
-    with kv.watch("a") as watch:
-        revision = kv.put("a", "1")
-        with monkeypatch.context() as patch, pytest.raises(nezha.Unavailable):
-            patch.setattr(watch, "_timeout", 1)
-            break_streams(patch, lambda _, response: not response.created)
+def test_a_watch_whose_streams_keep_failing_gives_up_and_can_continue(kv, cluster):
+    def patiently(call):
+        return wait_for("a call with a short timeout", call, errors=[nezha.Unavailable])
+
+    with patiently(lambda: kv.watch("a", timeout=1)) as watch:
+        break_streams(cluster, lambda frame: b"value" in frame.data)
+        revision = kv.put("a", "value")
+        with pytest.raises(nezha.Unavailable):
             next(watch)
-        assert next(watch).revision == revision
-
-
-def test_a_watch_resumes_even_if_its_caller_was_away_since_the_failure(kv):
-    with kv.watch("a") as watch:
-        watch._stream, watch._resume_deadline = None, Deadline(1e-9)
-        revision = kv.put("a", "1")
-        assert next(watch).revision == revision
+        cluster.heal()
+        assert patiently(lambda: next(watch)).revision == revision

@@ -2,6 +2,7 @@
 
 import pathlib
 
+import fsspec
 import pytest
 
 import clusters
@@ -61,8 +62,14 @@ def test_connections_need_tls_and_both_certificates(secure):
             client.get("a", timeout=0.5)
 
 
-def test_an_https_endpoint_never_gets_plaintext(cluster):
-    with nezha.Client(f"https://{cluster.endpoint(0)}") as client, pytest.raises(nezha.Unavailable):
+def test_a_missing_certificate_file_is_named(secure, tmp_path):
+    with nezha.Client(secure.endpoint(0), tls=nezha.Tls(tmp_path / "absent.pem")) as client, pytest.raises(FileNotFoundError, match="absent"):
+        client.get("a")
+
+
+@pytest.mark.parametrize("space", ["", " "])
+def test_an_https_endpoint_never_gets_plaintext(cluster, space):
+    with nezha.Client(f"{space}https://{cluster.endpoint(0)}") as client, pytest.raises(nezha.Unavailable):
         client.get("a", timeout=0.5)
 
 
@@ -101,8 +108,18 @@ def test_a_client_logs_in_once_authentication_is_enabled(secure, app):
         app.put("a", "2")
 
 
-def test_a_key_that_the_user_may_no_longer_write_does_not_block_its_lease(secure, app):
+def test_a_key_that_the_user_may_no_longer_write_does_not_block_other_ttls(secure, app):
     secure.kvctl("role", "grant-permission", "app", "readwrite", "lost")
     app.put("lost", "1", ttl=3600)
     secure.kvctl("role", "revoke-permission", "app", "lost")
     app.put("app/c", "1", ttl=3600)
+
+
+def test_permission_on_a_prefix_is_enough_for_files(secure):
+    files = fsspec.filesystem("nezha", endpoints=secure.urls(), timeout=PATIENCE, tls=secure.tls("root"), user="app", password="secret")
+    for _ in range(2):
+        files.pipe_file("app/files/a", bytes(3 << 20))
+    assert files.find("app/files") == ["app/files/a"] and files.cat_file("app/files/a") == bytes(3 << 20)
+    files.rm("app/files", recursive=True)
+    with refused("PERMISSION_DENIED"):
+        files.pipe_file("a", b"")

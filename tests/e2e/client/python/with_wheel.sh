@@ -1,6 +1,6 @@
 #!/bin/bash
 # Builds the wheel of proto/python/, installs it into a new virtual environment, and runs a command whose Python tests use it.
-# Needs `deploy/setup/deps.sh grpc-python`, but no network.
+# Needs `deploy/setup/deps.sh grpc-python`. pip needs no network, and maturin reuses the crates that `make build` has compiled.
 # Usage: with_wheel.sh tests/pytest tests/e2e/client/python
 set -euo pipefail
 root=$(realpath "$(dirname "$0")/../../../..")
@@ -12,6 +12,5 @@ pip=("$root/target/grpc-python/bin/python" -m pip)
 "${pip[@]}" wheel --no-deps --wheel-dir "$folder" "$root/proto/python"
 NEZHA_WHEEL=$(echo "$folder"/*.whl)
 python3 -m venv --without-pip "$folder/venv"
-"${pip[@]}" --python "$folder/venv/bin/python" install --no-compile "$NEZHA_WHEEL"
-# The tests fork only to start programs, and gRPC must not restart its threads in those children.
-NEZHA_WHEEL=$NEZHA_WHEEL NEZHA_PYTHON=$folder/venv/bin/python GRPC_ENABLE_FORK_SUPPORT=0 GRPC_VERBOSITY=NONE "$@"
+"${pip[@]}" --python "$folder/venv/bin/python" install --no-compile "${NEZHA_WHEEL}[fsspec]" gevent pandas pyarrow
+NEZHA_WHEEL=$NEZHA_WHEEL NEZHA_PYTHON=$folder/venv/bin/python "$@"
