@@ -56,8 +56,8 @@ pub(super) fn header_range(name: &[u8]) -> KeyRange {
     }
 }
 
-/// Returns the name of the file whose header has this key, if it is such a key.
-pub(super) fn name_of(key: &[u8]) -> Option<&[u8]> {
+/// Returns the name of a file if `key` is its header, which says which pieces form the file.
+pub fn name_of_header(key: &[u8]) -> Option<&[u8]> {
     checked(key.strip_suffix(HEADER_SUFFIX)?).ok()
 }
 

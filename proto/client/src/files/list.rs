@@ -29,9 +29,9 @@ impl Client {
             keys_only: true,
             ..ScanRequest::default()
         });
-        let names = keys
-            .into_stream()
-            .try_filter_map(|row| async move { Ok(layout::name_of(&row.key).map(Bytes::copy_from_slice)) });
+        let names = keys.into_stream().try_filter_map(|row| async move {
+            Ok(layout::name_of_header(&row.key).map(Bytes::copy_from_slice))
+        });
         let client = self.clone();
         let pages = names
             .try_chunks(HEADERS_MAX)
@@ -63,7 +63,7 @@ impl Client {
         loop {
             let page = self.list_children(request.clone()).await?;
             for child in page.children {
-                names.extend(layout::name_of(&child.key).map(Bytes::copy_from_slice));
+                names.extend(layout::name_of_header(&child.key).map(Bytes::copy_from_slice));
                 if child.is_prefix && layout::checked(&child.key).is_ok() {
                     entries.push(FolderEntry::Folder(child.key));
                 }
@@ -94,7 +94,7 @@ impl Client {
         let (header, rows) = self.batch_get_with(request).await?;
         let mut rows = rows.into_iter().peekable();
         let info = |name: &Bytes| {
-            let row = rows.next_if(|row| layout::name_of(&row.key) == Some(name))?;
+            let row = rows.next_if(|row| layout::name_of_header(&row.key) == Some(name))?;
             Some(FileInfo::decode(
                 name,
                 &row.value,

@@ -38,7 +38,7 @@ use nezha_api::v1::{Consistency, KeyMetadata};
 pub use self::commit::UPLOADS_PER_COMMIT_MAX;
 pub use self::error::FileError;
 use self::layout::Header;
-pub use self::layout::{file_bytes_max, key_prefix};
+pub use self::layout::{file_bytes_max, key_prefix, name_of_header};
 pub use self::list::FolderEntry;
 pub use self::upload::{FileOptions, Upload};
 use crate::{BatchResult, Client, KeyRange, WriteBatch};

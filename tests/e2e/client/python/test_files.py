@@ -195,6 +195,27 @@ def test_the_removal_of_a_file_can_be_undone(kvctl):
     assert kvctl.download("it's") == CONTENT
 
 
+def test_an_undo_restores_no_piece_of_a_file_that_was_written_again(kv, kvctl):
+    kvctl.upload("a", CONTENT)
+    removal = kvctl("file", "rm", "a")
+    kvctl.upload("a", b"new")
+    with pytest.raises(subprocess.CalledProcessError, match="exit status 13"):
+        kvctl.undo(removal)
+    assert kvctl.download("a") == b"new" and len(rows(kv)) == 2
+
+
+def test_a_file_is_whole_after_each_step_of_a_revert(kv, kvctl):
+    old = json.loads(kvctl.upload("a", CONTENT[: 6 * MIB], "-w", "json").stdout)["revision"]
+    # With these keys, the revert needs several transactions.
+    kv.put_many({f"a{number}": "" for number in range(200)})
+    new = json.loads(kvctl.upload("a", bytes(6 * MIB), "-w", "json").stdout)["revision"]
+    kvctl("revert", "a", f"--revision={old}", "--yes")
+    for revision in range(new, kv.put("b", "")):
+        upload = kv.get("a\0file", revision=revision).split()[1]
+        assert len(list(kv.scan(prefix=b"a\0pieces/" + upload, keys_only=True, revision=revision))) == 7
+    assert kvctl.download("a") == CONTENT[: 6 * MIB] and len(rows(kv, "a")) == 8
+
+
 def test_an_upload_names_the_links_and_pipes_that_it_skips(kvctl, tmp_path):
     (tmp_path / "file").write_bytes(b"")
     (tmp_path / "link").symlink_to("file")

@@ -6,6 +6,7 @@
 mod changes;
 mod deletes;
 pub mod diff;
+mod files;
 mod pages;
 mod plan;
 pub mod revert;

@@ -19,7 +19,7 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::output::progress_bar;
 
-/// A plan larger than this spills to an unnamed temporary file.
+/// A phase of a plan that is larger than this spills to an unnamed temporary file.
 const MEMORY_BYTES_MAX: usize = 16 << 20;
 const LISTED_KEYS_MAX: usize = 100;
 const CACHED_LEASES_MAX: usize = 100_000;
@@ -62,6 +62,15 @@ impl Step {
         }
     }
 
+    /// Returns the position of its phase in a [`Plan`].
+    fn phase(&self) -> usize {
+        match (&self.value, self.mod_revision) {
+            (Some(_), 0) => 0,
+            (Some(_), _) => 1,
+            (None, _) => 2,
+        }
+    }
+
     /// Returns an upper bound of the size in a transaction, which names the key twice.
     pub fn txn_bytes(&self) -> usize {
         self.encoded_len() + self.key.len() + 128
@@ -75,9 +84,13 @@ pub struct BatchLimits {
     pub bytes: usize,
 }
 
-/// The steps, in key order.
+/// The steps that create keys, then those that overwrite keys, and then the deletes, each in key order.
+///
+/// If the writes end early, this order has lost the least: new keys push nothing out of the history, and
+/// whatever an overwritten key refers to, such as the pieces of a file, exists before and after.
+#[derive(Default)]
 pub struct Plan {
-    file: BufWriter<SpooledTempFile>,
+    phases: [Phase; 3],
     pub steps: usize,
     pub deletes: usize,
     /// Number of absent keys that cannot be restored, because their old lease or deadline has ended.
@@ -88,17 +101,24 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Returns the steps in batches, none of which is empty.
-    pub fn into_batches(self, limits: BatchLimits) -> impl Iterator<Item = Result<Vec<Step>, CliError>> {
-        // `Planner::finish` has flushed it.
-        let mut file = BufReader::new(self.file.into_parts().0);
-        let steps = (0..self.steps).map(move |_| read_step(&mut file).map_err(CliError::io(USE_FILE)));
-        let mut steps = steps.peekable();
+    /// Returns the steps in batches, none of which is empty. A batch has steps of several phases only if it is
+    /// the whole plan, and that fits into one transaction with `txn_keys` keys.
+    pub fn into_batches(
+        self,
+        limits: BatchLimits,
+        txn_keys: usize,
+    ) -> impl Iterator<Item = Result<Vec<Step>, CliError>> {
+        let is_atomic = self.steps <= txn_keys && self.txn_bytes <= limits.bytes;
+        let steps = self.phases.into_iter().flat_map(Phase::into_steps);
+        let mut steps = steps.map(|step| step.map_err(CliError::io(USE_FILE))).peekable();
         std::iter::from_fn(move || {
+            let phase_of = |step: &Result<Step, CliError>| step.as_ref().ok().map(Step::phase);
+            let phase = phase_of(steps.peek()?);
             let mut batch = Vec::new();
             let mut bytes = 0;
             while batch.len() < limits.keys
                 && let Some(step) = steps.peek()
+                && (is_atomic || phase_of(step) == phase)
             {
                 bytes += step.as_ref().map_or(0, Step::txn_bytes);
                 if bytes > limits.bytes && !batch.is_empty() {
@@ -106,7 +126,7 @@ impl Plan {
                 }
                 batch.extend(steps.next());
             }
-            (!batch.is_empty()).then(|| batch.into_iter().collect())
+            Some(batch.into_iter().collect())
         })
     }
 
@@ -114,8 +134,30 @@ impl Plan {
         self.steps += 1;
         self.deletes += usize::from(step.value.is_none());
         self.txn_bytes += step.txn_bytes();
-        self.file.write_all(&step.encoded_len().to_le_bytes())?;
-        self.file.write_all(&step.encode_to_vec())
+        let phase = &mut self.phases[step.phase()];
+        phase.steps += 1;
+        phase.file.write_all(&step.encoded_len().to_le_bytes())?;
+        phase.file.write_all(&step.encode_to_vec())
+    }
+}
+
+struct Phase {
+    file: BufWriter<SpooledTempFile>,
+    steps: usize,
+}
+
+impl Default for Phase {
+    fn default() -> Phase {
+        let file = BufWriter::new(SpooledTempFile::new(MEMORY_BYTES_MAX));
+        Phase { file, steps: 0 }
+    }
+}
+
+impl Phase {
+    fn into_steps(self) -> impl Iterator<Item = io::Result<Step>> {
+        // `Planner::finish` has flushed it.
+        let mut file = BufReader::new(self.file.into_parts().0);
+        (0..self.steps).map(move |_| read_step(&mut file))
     }
 }
 
@@ -145,14 +187,7 @@ impl<'a> Planner<'a> {
             bar: progress_bar(context, &format!("{name}: {{pos}} keys read, {{elapsed}}"), 0),
             leases: LeaseCache::default(),
             deadlines: OldDeadlines::new(expired),
-            plan: Plan {
-                file: BufWriter::new(SpooledTempFile::new(MEMORY_BYTES_MAX)),
-                steps: 0,
-                deletes: 0,
-                skipped: 0,
-                leased: 0,
-                txn_bytes: 0,
-            },
+            plan: Plan::default(),
         }
     }
 
@@ -203,7 +238,9 @@ impl<'a> Planner<'a> {
                 self.plan.steps - LISTED_KEYS_MAX
             );
         }
-        self.plan.file.rewind().map_err(CliError::io(USE_FILE))?;
+        for phase in &mut self.plan.phases {
+            phase.file.rewind().map_err(CliError::io(USE_FILE))?;
+        }
         Ok(self.plan)
     }
 }

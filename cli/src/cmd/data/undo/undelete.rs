@@ -12,6 +12,7 @@ use serde_json::json;
 
 use super::changes::KeyDiff;
 use super::deletes::Deletes;
+use super::files::RewrittenFiles;
 use super::pages::PageReader;
 use super::plan::{BatchLimits, Plan, Planner, Step};
 use super::writer::{KEY_HAS_CHANGED, Writer, explain, rounds};
@@ -197,6 +198,7 @@ impl Undelete<'_> {
         let current = probe_revision(client, &self.range, 0).await?;
         self.deletes.catch_up(current).await?;
         let mut in_flight = None;
+        let mut rewritten = RewrittenFiles::default();
         for steps in rounds(plan, limits) {
             let steps = steps?;
             writer.set_resume(format!("run {}", self.command_from(&steps[0].key)));
@@ -204,8 +206,10 @@ impl Undelete<'_> {
             // of the last one for conflicts.
             drop(in_flight.take());
             in_flight = Some(self.context.progress.delay_exit().await);
-            let is_deleted_again = |step: &Step| self.deletes.is_deleted_again(&step.key);
-            let (conflicts, steps): (Vec<_>, _) = steps.into_iter().partition(is_deleted_again);
+            rewritten.check(client, &steps, &self.deletes).await?;
+            let is_conflict =
+                |step: &Step| self.deletes.is_deleted_again(&step.key) || rewritten.include(&step.key);
+            let (conflicts, steps): (Vec<_>, _) = steps.into_iter().partition(is_conflict);
             for step in conflicts {
                 writer.conflict(&step.key, KEY_HAS_CHANGED);
             }

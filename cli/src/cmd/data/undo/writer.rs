@@ -75,7 +75,7 @@ pub struct Round {
 /// Splits a plan into the steps that may be in flight together.
 pub fn rounds(plan: Plan, limits: BatchLimits) -> impl Iterator<Item = Result<Vec<Step>, CliError>> {
     let keys = CONCURRENT_TXNS * limits.keys;
-    plan.into_batches(BatchLimits { keys, ..limits })
+    plan.into_batches(BatchLimits { keys, ..limits }, limits.keys)
 }
 
 /// Writes the batches of a plan.
