@@ -3,8 +3,10 @@
 import contextlib
 import datetime
 import os
+import pathlib
 import shutil
 import sys
+import tempfile
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -13,7 +15,7 @@ from fsspec.utils import stringify_path
 
 from . import _native
 from ._client import Client
-from ._errors import Conflict
+from ._errors import Conflict, Refused
 from ._settings import Tls
 from ._types import Duration
 from ._waiting import wait
@@ -40,7 +42,10 @@ def _folder_info(path: str) -> Info:
 
 
 class NezhaFileSystem(AbstractFileSystem):
-    """The files of one cluster. It takes the arguments of `nezha.Client`, and `open` also takes `ttl` and `if_revision`."""
+    """The files of one cluster. It takes the arguments of `nezha.Client`, and a `ttl` for new files.
+
+    `open` takes `ttl` and `if_revision` for one file.
+    """
 
     protocol = "nezha"
 
@@ -52,9 +57,13 @@ class NezhaFileSystem(AbstractFileSystem):
         tls: Tls | None = None,
         user: str | None = None,
         password: str | None = None,
+        ttl: Duration | None = None,
         **options: Any,
     ) -> None:
+        if "if_revision" in options:
+            raise TypeError("if_revision applies to one file, so pass it to the file system's open")
         super().__init__(**options)
+        self._ttl = ttl
         self._client = Client(endpoints, timeout=timeout, tls=tls, user=user, password=password)
         self._endpoints = endpoints if isinstance(endpoints, str) else ",".join(endpoints)
 
@@ -64,7 +73,8 @@ class NezhaFileSystem(AbstractFileSystem):
             return [cls._strip_protocol(each) for each in path]
         text = stringify_path(path)
         # A URL parser would cut the name at ? and #.
-        return (text.removeprefix(SCHEME).partition("/")[2] if text.startswith(SCHEME) else text).strip("/")
+        name = text.removeprefix(SCHEME).partition("/")[2] if text.startswith(SCHEME) else text
+        return "/".join(filter(None, name.split("/")))
 
     @staticmethod
     def _get_kwargs_from_urls(path: str) -> dict[str, str]:
@@ -78,7 +88,7 @@ class NezhaFileSystem(AbstractFileSystem):
         path = self._strip_protocol(path)
         if file := self._stat(path):
             return _file_info(file)
-        if not path or next(self._client.scan(prefix=_name(path + "/"), keys_only=True, limit=1), None):
+        if not path or self._is_folder(path):
             return _folder_info(path)
         raise FileNotFoundError(path)
 
@@ -107,15 +117,44 @@ class NezhaFileSystem(AbstractFileSystem):
         return datetime.datetime.fromtimestamp(self._existing(self._strip_protocol(path)).written_ms / 1000, datetime.UTC)
 
     def rm_file(self, path: str) -> None:
-        path = self._strip_protocol(path)
-        # fsspec also passes the folders that it has just emptied, so a missing file is no error.
-        if path:
-            wait(self._files().delete(_name(path)))
+        if not wait(self._files().delete(_name(self._strip_protocol(path)))):
+            raise FileNotFoundError(path)
 
-    def cp_file(self, path1: str, path2: str, **options: Any) -> None:
-        if not self.isdir(path1):
-            with self.open(path1) as source, self.open(path2, "wb", **options) as target:
-                shutil.copyfileobj(source, target, self.blocksize)
+    def rm(self, path: str | list[str], recursive: bool = False, maxdepth: int | None = None) -> None:
+        # A folder vanishes with its files.
+        entries = [self.info(each) for each in self.expand_path(path, recursive=recursive, maxdepth=maxdepth)]
+        for entry in entries:
+            if entry["type"] == "directory" and not recursive:
+                raise IsADirectoryError(f"{entry['name']!r} is a folder, so pass recursive=True")
+        for entry in entries:
+            if entry["type"] == "file":
+                self.rm_file(entry["name"])
+
+    def mv(self, path1: str | list[str], path2: str | list[str], recursive: bool = False, maxdepth: int | None = None, **options: Any) -> None:
+        # fsspec would remove all that `path1` matches, including files that are their own target or were never copied.
+        self.copy(path1, path2, recursive=recursive, maxdepth=maxdepth, on_error="raise", is_move=True, **options)
+
+    def get_file(self, rpath: str, lpath: Any = None, **options: Any) -> None:
+        """Gives a local file its name only when it is complete."""
+        target = pathlib.Path(lpath).resolve() if isinstance(lpath, str | os.PathLike) and "outfile" not in options else None
+        if target is None or (target.exists() and not target.is_file()) or self.isdir(rpath):
+            super().get_file(rpath, lpath, **options)
+            return
+        target.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(prefix=".nezha-", dir=target.parent) as folder:
+            staged = os.path.join(folder, target.name)
+            super().get_file(rpath, staged, **options)
+            if target.exists():
+                shutil.copymode(target, staged)
+            os.replace(staged, target)
+
+    def cp_file(self, path1: str, path2: str, *, is_move: bool = False, **options: Any) -> None:
+        if self.isdir(path1):
+            return
+        with self.open(path1) as source, self.open(path2, "wb", **options) as target:
+            shutil.copyfileobj(source, target, self.blocksize)
+        if is_move and source.path != target.path:
+            self.rm_file(path1)
 
     def pipe_file(self, path: str, value: bytes, mode: str = "overwrite", **options: Any) -> None:
         super().pipe_file(path, value, **_condition(mode), **options)
@@ -124,13 +163,23 @@ class NezhaFileSystem(AbstractFileSystem):
         super().put_file(lpath, rpath, **_condition(mode), **options)
 
     def _open(self, path: str, mode: str = "rb", **options: Any) -> "NezhaFile":
-        return NezhaFile(self, path, mode, **options)
+        return NezhaFile(self, path, mode, **{"ttl": self._ttl} | options)
 
     def _files(self) -> _native.Files:
         return _native.Files(self._client._cluster.calls(None))
 
     def _stat(self, path: str) -> _native.StoredFile | None:
-        return wait(self._files().stat(_name(path))) if path else None
+        try:
+            return wait(self._files().stat(_name(path))) if path else None
+        except Refused as error:
+            if error.reason != "PERMISSION_DENIED":
+                raise
+            # Permission on the prefix "app/" covers the folder app, but not a file of that name. Without it, this fails too.
+            self._is_folder(path)
+            return None
+
+    def _is_folder(self, path: str) -> bool:
+        return next(self._client.scan(prefix=_name(path + "/"), keys_only=True, limit=1), None) is not None
 
     def _existing(self, path: str) -> _native.StoredFile:
         if file := self._stat(path):

@@ -116,6 +116,40 @@ def test_conditions_hold_until_the_end_of_a_write(kv, files):
     assert files.cat_file("a") == b"second" and 0 < kv.ttl("a\0file") <= 3600
 
 
+def test_storage_options_are_applied_or_refused(kv, files):
+    with fsspec.open(files.unstrip_protocol("a"), "wb", ttl=3600):
+        pass
+    assert 0 < kv.ttl("a\0file") <= 3600
+    with pytest.raises(TypeError, match="if_revision"):
+        fsspec.open(files.unstrip_protocol("a"), "wb", if_revision=1)
+
+
+def test_a_move_onto_itself_keeps_the_file(files):
+    files.pipe_file("s//x", b"1")
+    for source in ("s/x", "s/*"):
+        files.mv(source, "s/")
+    files.mv("s", "s/t", recursive=True)
+    files.mv(["s"], ["u"], recursive=True)
+    assert files.cat(files.find("")) == {"s/t/x": b"1"}
+
+
+def test_a_removal_that_cannot_work_is_an_error(files):
+    files.pipe_file("s/x", b"1")
+    with pytest.raises(FileNotFoundError):
+        files.rm("missing")
+    with pytest.raises(IsADirectoryError):
+        files.rm("s")
+
+
+def test_a_failed_download_keeps_the_local_file(kv, files, tmp_path):
+    files.pipe_file("a", CONTENT)
+    files.get("a", str(tmp_path))
+    kv.delete(next(kv.scan(reverse=True)).key)
+    with pytest.raises(nezha.Error, match="missing"):
+        files.get("a", str(tmp_path))
+    assert [file.read_bytes() == CONTENT for file in tmp_path.iterdir()] == [True]
+
+
 def test_a_url_names_the_cluster_and_the_whole_name(files, cluster):
     url = f"nezha://{','.join(cluster.endpoints())}/a/größe #1"
     with fsspec.open(url, "w", encoding="utf-8") as file:

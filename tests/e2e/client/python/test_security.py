@@ -120,6 +120,9 @@ def test_permission_on_a_prefix_is_enough_for_files(secure):
     for _ in range(2):
         files.pipe_file("app/files/a", bytes(3 << 20))
     assert files.find("app/files") == ["app/files/a"] and files.cat_file("app/files/a") == bytes(3 << 20)
+    assert files.isdir("app") and files.glob("app/f*/*") == ["app/files/a"]
     files.rm("app/files", recursive=True)
+    with refused("PERMISSION_DENIED"):
+        files.exists("a")
     with refused("PERMISSION_DENIED"):
         files.pipe_file("a", b"")
