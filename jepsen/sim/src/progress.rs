@@ -126,7 +126,7 @@ impl Runner<'_> {
         })
     }
 
-    /// Time in which a connected majority must commit. `docs/internals/simulation.md` explains the formula.
+    /// Time in which a connected majority must commit. `jepsen/sim/README.md` explains the formula.
     fn commit_limit(&self) -> Duration {
         Duration::from_secs(10) + 20 * self.conditions.round()
     }

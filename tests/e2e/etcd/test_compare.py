@@ -73,8 +73,8 @@ def run_fixed(servers, against_itself):
             # Further steps would also wait for messages that do not arrive.
             return [f"{name}: {failure}", *problems]
     if not against_itself:
-        if table() not in (ROOT / "docs/using/etcd.md").read_text():
-            problems.append(f"docs/using/etcd.md does not contain this table of differences:\n{table()}")
+        if table() not in (ROOT / "tests/e2e/etcd/DIFFERENCES.md").read_text():
+            problems.append(f"tests/e2e/etcd/DIFFERENCES.md does not contain this table of differences:\n{table()}")
         for name, call in CRASHES:
             check(name, *call, [None, servers[1].call(*call)])
         problems += [f"no call shows this difference: {what}" for what in comparison.unused()]

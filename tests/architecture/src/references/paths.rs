@@ -52,7 +52,7 @@ impl<'a> Paths<'a> {
             let broken = links.filter(|link| !self.has_target(file, link.as_str()));
             stale.extend(broken.map(|link| (link.start(), link.as_str().into())));
         }
-        if ["ARCHITECTURE.md", "docs/internals/modules.md"].contains(&file) {
+        if file == "ARCHITECTURE.md" {
             stale.extend(self.stale_tree_rows(prose));
         }
         stale
