@@ -49,6 +49,8 @@ CONTINUED = {
 }
 # tests/e2e/docs/test_round_trip.py runs these sections, together with clients.
 ROUND_TRIP = [f"docs/migration.md#{name}" for name in ("try-it-on-one-machine", "from-etcd-to-nezha", "back-to-etcd", "patroni")]
+# tests/e2e/client/python/test_fsspec.py runs this section, with the wheel.
+WITH_WHEEL = ["docs/using/files.md#in-python"]
 # These parts run with their own network. The values are the commands that isolate the shell.
 # docs/using/control-plane.md has this command in its text.
 ISOLATED = {
@@ -179,7 +181,7 @@ def original_text(part):
         return readme_parts()[part]
     if part == file:
         return (ROOT / file).read_text()
-    sections, tested = sections_of(file), [*GROUPS.values(), CONTINUED.values(), ROUND_TRIP]
+    sections, tested = sections_of(file), [*GROUPS.values(), CONTINUED.values(), ROUND_TRIP, WITH_WHEEL]
     for name, body in sections.items():
         expect(not blocks(body) or any(name in parts for parts in tested), f"no group runs the commands of {name}")
     return sections[part]
