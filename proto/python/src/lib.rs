@@ -1,6 +1,6 @@
 //! `nezha._native`, the extension module that connects the Python package to the Rust client.
 //!
-//! Each method that needs the network returns a [`call::Call`]. `Client` blocks on it, and `AsyncClient` awaits
+//! Each method that needs the network returns a `Call`. `Client` blocks on it, and `AsyncClient` awaits
 //! it, so both share everything else. `nezha/_native.pyi` declares the types.
 //!
 //! No future holds a Python object, and no thread of this module takes the GIL. The interpreter can therefore
