@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use nezha_api::errors::Reason;
 use nezha_client::{Client, ClientOptions};
 use nezha_jepsen::cluster::{Cluster, SERVING_PATIENCE, block_on, eventually};
 use tokio::net::{TcpListener, TcpStream};
@@ -150,8 +151,10 @@ fn the_client_writes_nothing_to_another_cluster_and_returns_to_its_own() {
         name.point_to(&other.nodes[0].client);
         node.kill();
         eventually("a rejected put", SERVING_PATIENCE, || async {
-            let error = put().await.expect_err("the other cluster has accepted the put");
-            error.contains("belongs to cluster").then_some(()).ok_or(error)
+            let put = client.put("key", "value").await;
+            let error = put.expect_err("the other cluster has accepted the put");
+            let is_refused = error.reason() == Some(Reason::WrongMember);
+            is_refused.then_some(()).ok_or(error.to_string())
         })
         .await;
         node.start();
