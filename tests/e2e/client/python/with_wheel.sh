@@ -12,5 +12,5 @@ pip=("$root/target/grpc-python/bin/python" -m pip)
 "${pip[@]}" wheel --no-deps --wheel-dir "$folder" "$root/proto/python"
 NEZHA_WHEEL=$(echo "$folder"/*.whl)
 python3 -m venv --without-pip "$folder/venv"
-"${pip[@]}" --python "$folder/venv/bin/python" install --no-compile "${NEZHA_WHEEL}[fsspec]" gevent pandas pyarrow
+"${pip[@]}" --python "$folder/venv/bin/python" install --no-compile "${NEZHA_WHEEL}[fsspec]" gevent pandas protobuf pyarrow
 NEZHA_WHEEL=$NEZHA_WHEEL NEZHA_PYTHON=$folder/venv/bin/python "$@"
